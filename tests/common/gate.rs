@@ -8,8 +8,8 @@ use tertulia::base::rules::{Rule, WITHOUT};
 /// A rule, and the test of this binary that must fail without it.
 pub type Mutant = (Rule, &'static str);
 
-/// Runs a test in a process of its own; whether it passes.
-fn passes(test: &str, without: Option<Rule>) -> bool {
+/// Runs a test in a process of its own; its output if it fails.
+fn failure(test: &str, without: Option<Rule>) -> Option<String> {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test]).stderr(Stdio::null());
     if let Some(rule) = without {
@@ -20,7 +20,7 @@ fn passes(test: &str, without: Option<Rule>) -> bool {
     let has = |result: &str| told.contains(&format!("test result: {result}"));
     // Neither is printed when no test has that name.
     assert!(has("ok. 1 passed") || has("FAILED. 0 passed; 1 failed"), "{test}: {told}");
-    run.status.success()
+    (!run.status.success()).then(|| told.into_owned())
 }
 
 /// Checks that each test of a module passes with its rule and fails without it, `at_once` at a time. Returns
@@ -32,9 +32,11 @@ pub fn catch(module: &str, mutants: &[Mutant], at_once: usize) -> usize {
             scope.spawn(|| {
                 while let Some((rule, test)) = mutants.get(next.fetch_add(1, Ordering::SeqCst)) {
                     let test = &format!("{module}::{test}");
-                    assert!(passes(test, None), "{test} fails with {rule:?} in place");
+                    if let Some(output) = failure(test, None) {
+                        panic!("{test} fails with {rule:?} in place:\n{output}");
+                    }
                     assert!(
-                        !passes(test, Some(*rule)),
+                        failure(test, Some(*rule)).is_some(),
                         "{test} does not see that {rule:?} is gone"
                     );
                     caught.fetch_add(1, Ordering::SeqCst);

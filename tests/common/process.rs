@@ -189,6 +189,12 @@ impl Ports {
         (21_200..32_000).step_by(usize::from(Self::COUNT)).find_map(free).expect("free ports")
     }
 
+    /// The loopback address with the reserved port of that index.
+    pub fn address(&self, index: usize) -> std::net::SocketAddr {
+        assert!(index < usize::from(Self::COUNT) - 1, "only so many ports are reserved");
+        ([127, 0, 0, 1], self.first + index as u16).into()
+    }
+
     /// The first port. The last one is taken by the reservation itself.
     pub fn first(&self) -> u16 {
         self.first

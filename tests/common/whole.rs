@@ -3,10 +3,11 @@
 
 use super::eventually::eventually;
 use super::fault_disk::FaultDisk;
+use super::process::Ports;
 use futures_util::future::join_all;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tertulia::base::clock::{Clock, SystemClock};
 use tertulia::base::ids::NodeId;
@@ -57,17 +58,15 @@ pub struct Cluster {
     pub ids: Vec<NodeId>,
     /// The addresses for calls between nodes.
     peers: Vec<SocketAddr>,
+    /// Keeps the ports of stopped nodes from other tests and from outgoing connections.
+    ports: Ports,
+    /// How many of the ports are given out.
+    ports_used: AtomicUsize,
     secret: String,
 }
 
 /// The usual number of nodes.
 pub const COUNT: usize = 3;
-
-/// Addresses that were free a moment ago.
-fn free(count: usize) -> Vec<SocketAddr> {
-    let bound: Vec<_> = (0..count).map(|_| TcpListener::bind(ANY_PORT).unwrap()).collect();
-    bound.iter().map(|listener| listener.local_addr().unwrap()).collect()
-}
 
 impl Cluster {
     /// Three nodes that founded a cluster together, without any objects.
@@ -77,12 +76,15 @@ impl Cluster {
 
     /// `count` nodes that founded a cluster together.
     pub async fn of(count: usize) -> Self {
+        let ports = Ports::claim();
         let mut cluster = Self {
             disks: (0..count).map(|_| FaultDisk::new()).collect(),
             clocks: (0..count).map(|_| Arc::default()).collect(),
             nodes: (0..count).map(|_| None).collect(),
             ids: Vec::new(),
-            peers: free(count),
+            peers: (0..count).map(|at| ports.address(at)).collect(),
+            ports,
+            ports_used: count.into(),
             secret: ClusterSecret::generate(&SystemRng).to_base64().to_string(),
         };
         cluster.start_all().await;
@@ -120,7 +122,9 @@ impl Cluster {
             password_cost_log2: 4,
             ..Parts::system(Arc::new(disk.clone()), self.secret(), Arc::new(String::new))
         };
-        let own = at.map_or_else(|| free(1)[0], |at| self.peers[at]);
+        let own = self
+            .ports
+            .address(at.unwrap_or_else(|| self.ports_used.fetch_add(1, Ordering::SeqCst)));
         let mut settings = Settings::default();
         settings.http.listen = ANY_PORT;
         settings.cluster.listen = Some(own);

@@ -3,6 +3,7 @@
 
 use super::common::fault_disk::FaultDisk;
 use super::common::one::{HERE, PASSWORD};
+use super::common::process::Ports;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,20 +27,17 @@ struct Places {
     http: Vec<SocketAddr>,
     peers: Vec<SocketAddr>,
     disks: Vec<FaultDisk>,
-}
-
-/// Addresses that were free a moment ago.
-fn free(count: usize) -> Vec<SocketAddr> {
-    let bound: Vec<_> =
-        (0..count).map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    bound.iter().map(|listener| listener.local_addr().unwrap()).collect()
+    _ports: Ports,
 }
 
 impl Places {
     fn new() -> Self {
         let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
         let disks = (0..3).map(|_| FaultDisk::new()).collect();
-        Self { secret, http: free(3), peers: free(3), disks }
+        let ports = Ports::claim();
+        let [http, peers] =
+            [0, 1].map(|first| (0..3).map(|at| ports.address(first + 2 * at)).collect());
+        Self { secret, http, peers, disks, _ports: ports }
     }
 
     fn settings(&self, at: usize) -> Settings {
