@@ -1,7 +1,6 @@
 //! The caller of a request: HTTP Basic, or a session token or API key as Bearer, on every request. Comes
 //! first among a handler's arguments, so that no body is parsed without valid credentials.
 
-use super::acquaint::acquaint;
 use super::context::{Here, Scope};
 use super::problem::{self, Problem};
 use super::spec::operations::Operation;
@@ -36,10 +35,7 @@ impl<'a> FromRequest<'a> for Auth {
     async fn from_request(request: &'a Request, _body: &mut RequestBody) -> poem::Result<Self> {
         let here = Here::of(request);
         match authenticate(request, &here).await? {
-            Some(caller) => {
-                acquaint(request, &here, &caller).await?;
-                Ok(Self { caller, slot: request.data().cloned(), here })
-            }
+            Some(caller) => Ok(Self { caller, slot: request.data().cloned(), here }),
             None => Err(problem::no_credentials().into()),
         }
     }
@@ -112,10 +108,7 @@ pub(super) async fn identify(request: &Request, here: &Here) -> Result<Option<Ca
     };
     let broker = &here.app.broker;
     let checked = match credentials {
-        Some(Credentials::Bearer(token)) => {
-            broker.acquaint_token(&token).await?;
-            broker.authenticate_bearer(&token, here.origin())
-        }
+        Some(Credentials::Bearer(token)) => broker.authenticate_bearer(&token, here.origin()).await,
         Some(Credentials::Basic { name, password }) => {
             broker.authenticate_basic(&name, &password, here.origin()).await
         }

@@ -11,7 +11,6 @@
 // A problem is built once per failed request: its size costs nothing that a box would save.
 #![allow(clippy::result_large_err)]
 
-mod acquaint;
 pub mod auth;
 pub mod body;
 mod client_address;

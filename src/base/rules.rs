@@ -114,7 +114,7 @@ rules! {
         OnlyKnownStreamsAreKept = "R40",
     }
     /// Rules of names, rights and credentials. A test starts a complete node without one of them.
-    NAMES: 9 = {
+    NAMES: 8 = {
         /// Ending a right waits for every node that may still believe in it.
         RevocationsReachAll = "F3",
         /// Versions of a name never start again, also when the name is made anew.
@@ -125,14 +125,17 @@ rules! {
         PasswordsHaveVersions = "F21",
         /// All data is stored under the generation, never under the name.
         DataIsKeyedByGeneration = "R39",
-        /// "Not there" is answered only after the homes of the record were asked.
-        DenialsAreConfirmed = "R41",
         /// A node that has not heard from the homes of a record for five seconds does not believe its copy.
         IsolatedNodesTrustNothing = "R42",
         /// A change of a record builds on the version that it replaces.
         ChangesBuildOnTheLatest = "R43",
         /// The caller's rights are checked again when a message comes.
         WaitersAreJudgedAgain = "R45",
+    }
+    /// Rules of look-ups. A test of the broker keeps the news of records from a node, with the rule and without.
+    LOOK_UPS: 1 = {
+        /// "Not there" is answered only after the homes of the record were asked.
+        DenialsAreConfirmed = "R41",
     }
 }
 

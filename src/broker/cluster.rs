@@ -99,8 +99,8 @@ impl Broker {
     ///
     /// # Errors
     /// `Forbidden`.
-    pub fn list_workers(&self, by: &Caller) -> Answer<Page<(String, WorkerState)>> {
-        self.require_admin(by)?;
+    pub async fn list_workers(&self, by: &Caller) -> Answer<Page<(String, WorkerState)>> {
+        self.confirm_admin(by).await?;
         Ok(Page { items: self.roster.all(), next: None })
     }
 

@@ -8,16 +8,18 @@
 
 pub mod access;
 mod audit;
-mod changes;
 pub mod cluster;
 pub mod cursors;
 #[cfg(test)]
 mod loading_tests;
+#[cfg(test)]
+mod lookup_tests;
 pub mod messages;
 pub mod object;
 pub mod objects;
 #[cfg(test)]
 mod publish_tests;
+mod records;
 pub mod refusal;
 #[cfg(test)]
 mod settings_tests;
@@ -26,9 +28,8 @@ pub(crate) mod testing;
 
 pub use crate::message::envelope::{Body, Content, DeathReason, Died, Reason};
 pub use crate::protocol::op::ReleaseOutcome;
-pub use access::lookup::{Demand, Named};
 pub use access::sessions::{NewSession, SessionTerms};
-pub use access::users::{Owned, UserPatch};
+pub use access::users::UserPatch;
 pub use messages::consumers::{Consumer, End, Farewell, SourceName, Window};
 pub use messages::publish::PublishResult;
 pub use messages::receive::{ReceiveRequest, ReceivedMessage};
@@ -36,6 +37,7 @@ pub use messages::send::{Durability, OutgoingMessage, SendResult, SendStatus};
 pub use messages::settle::{Action, Lease, Settlement, Verdict};
 pub use messages::sources::{Address, Source};
 pub use objects::deletions::{Deleted, Messages};
+pub use objects::ownership::Owned;
 pub use objects::queues::QueueChange;
 pub use objects::subscriptions::SubscriptionChange;
 pub use objects::topics::TopicChange;
@@ -50,7 +52,7 @@ use crate::protocol::record::{Record, RecordKey, Right};
 use crate::replication::Replication;
 use crate::replication::maintenance::Maintenance;
 use crate::replication::operations::Operations;
-use crate::replication::quorum::coordinator::{Coordinator, StreamRef};
+use crate::replication::quorum::coordinator::Coordinator;
 use crate::replication::repair::Repairer;
 use crate::security::{Keys, Passwords, ReceiptSealer};
 use crate::telemetry::roster::Roster;
@@ -59,7 +61,6 @@ use access::rate_limits::Rates;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cluster::ClusterParts;
-use object::Object;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -129,7 +130,7 @@ pub struct Broker {
     basic: BasicCache,
     crowded: access::sessions::Crowded,
     /// The leases of pushed messages, whose consumers are notified when one is settled.
-    consumers: messages::consumers::Told,
+    consumers: messages::consumers::LeaseHolders,
     /// Failed logins, by user name, existing or not.
     failures: Rates<UserName>,
     /// Passwords checked, by address.
@@ -169,7 +170,7 @@ impl Broker {
             dropped: Mutex::default(),
             basic,
             crowded: access::sessions::Crowded::default(),
-            consumers: messages::consumers::Told::default(),
+            consumers: messages::consumers::LeaseHolders::default(),
             failures: Rates::new(limits::FAILED_LOGINS_PER_MINUTE),
             logins: Rates::new(limits::LOGINS_PER_MINUTE),
             registrations: Rates::new(limits::REGISTRATIONS_PER_MINUTE),
@@ -177,23 +178,6 @@ impl Broker {
             missed: access::absent::Missed::default(),
             uncrowned_ms: Mutex::default(),
         }
-    }
-
-    /// Whether this node knows of no user yet.
-    #[must_use]
-    pub fn has_no_users(&self) -> bool {
-        self.catalog.count_users() == 0
-    }
-
-    /// The stream of a queue or a topic, as operations see it.
-    fn stream_of<T: Object>(&self, record: &Record, object: &T) -> Answer<StreamRef> {
-        let replicas = usize::try_from(object.replicas()).unwrap_or(1);
-        let (generation, version) = (record.generation, record.version);
-        let stream = self.coordinator.stream(generation, version, object.data_key(), replicas);
-        stream.ok_or_else(|| {
-            tracing::error!(stream = %generation, kind = T::WORD, "a data key does not unwrap");
-            Refusal::Internal
-        })
     }
 }
 
@@ -230,7 +214,7 @@ impl Caller {
     pub fn scopes(&self) -> Option<&BTreeSet<Right>> {
         match &self.credential {
             Credential::ApiKey { scopes, .. } => scopes.as_ref(),
-            Credential::Session { .. } | Credential::Password => None,
+            Credential::Session { .. } | Credential::Password { .. } => None,
         }
     }
 }
@@ -269,7 +253,10 @@ pub enum Credential {
         scopes: Option<BTreeSet<Right>>,
     },
     /// User name and password.
-    Password,
+    Password {
+        /// The version of the password that matched: a new password ends waits and connections.
+        version: u64,
+    },
 }
 
 /// One page of a list.

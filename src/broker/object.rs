@@ -1,8 +1,9 @@
 //! What queues and topics have in common: a name, an owner, grants, and messages under a key.
 
-use super::{Answer, Broker, Refusal};
+use super::{Answer, Refusal};
 use crate::base::ids::UserId;
 use crate::base::names::{QueueName, TopicName};
+use crate::metadata::Catalog;
 use crate::protocol::record::{
     Ending, Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic, Value,
 };
@@ -32,7 +33,7 @@ pub trait Object: Clone + Send + Sync {
     /// `Invalid`: it is no name.
     fn key(name: &str) -> Answer<RecordKey>;
     /// The record keys and records of a user's live queues or topics, in the order of names.
-    fn owned_by(broker: &Broker, user: UserId) -> Vec<(RecordKey, Arc<Record>)>;
+    fn owned_by(catalog: &Catalog, user: UserId) -> Vec<(RecordKey, Arc<Record>)>;
 
     /// The user that owns it, and may delete it.
     fn owner(&self) -> UserId;
@@ -81,8 +82,8 @@ macro_rules! object {
                 let name = name.map_err(|e| Refusal::invalid($field, "name", e.to_string()))?;
                 Ok(RecordKey::new(Kind::$type, name.as_str()))
             }
-            fn owned_by(broker: &Broker, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
-                let owned = broker.catalog.$owned(user).into_iter();
+            fn owned_by(catalog: &Catalog, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
+                let owned = catalog.$owned(user).into_iter();
                 let keyed = |(name, record): ($name, Arc<Record>)| {
                     (RecordKey::new(Kind::$type, name.as_str()), record)
                 };

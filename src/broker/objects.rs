@@ -10,13 +10,15 @@ pub mod subscriptions;
 pub mod topics;
 
 use super::access::users::user_in_path;
-use super::changes::Step;
 use super::cursors::{List, page_limit};
 use super::object::Object;
-use super::{Answer, Broker, Caller, Entry, Fault, Page, Refusal};
+use super::records::Step;
+use super::{Answer, Broker, Caller, Difference, Entry, Fault, Page, Refusal};
 use crate::base::ids::UserId;
 use crate::metadata::Draft;
-use crate::protocol::record::{Record, RecordKey, State};
+use crate::protocol::record::{Kind, Record, RecordKey, Right, State, Value};
+use crate::replication::quorum::coordinator::StreamRef;
+use std::slice::from_ref;
 use std::sync::Arc;
 
 /// The object of a live record.
@@ -36,12 +38,94 @@ pub(super) fn name_of(key: &RecordKey) -> String {
     String::from_utf8_lossy(&key.name).into_owned()
 }
 
+/// The key of the queue that a setting names; the empty name stands for none.
+fn named_queue(name: Option<&str>) -> Option<RecordKey> {
+    name.filter(|name| !name.is_empty()).map(|name| RecordKey::new(Kind::Queue, name))
+}
+
 impl Broker {
-    /// The live object of that name in the path.
-    pub(super) fn object_named<T: Object>(&self, name: &str) -> Answer<(RecordKey, Arc<Record>)> {
+    /// The live object of that name in the path, if `admit` lets the request pass.
+    pub(super) async fn object_named<T: Object>(
+        &self,
+        name: &str,
+        admit: impl Fn(&Record, &T) -> Answer<()> + Sync,
+    ) -> Answer<(RecordKey, Arc<Record>)> {
         let key = T::key(name)?;
-        let record = self.catalog.live(&key).ok_or(T::NOT_FOUND)?;
+        let judge = || {
+            let record = self.catalog.live(&key).ok_or(T::NOT_FOUND)?;
+            admit(&record, T::of(&record.value).ok_or(T::NOT_FOUND)?).map(|()| record)
+        };
+        let record = self.look_up(from_ref(&key), judge).await?;
         Ok((key, record))
+    }
+
+    /// A queue or a topic, for callers with any right on it.
+    async fn get_object<T: Object>(&self, by: &Caller, name: &str) -> Answer<Entry<T>> {
+        let admit = |_: &Record, object: &T| self.require_any(by, object);
+        let (key, record) = self.object_named(name, admit).await?;
+        entry(&key, record)
+    }
+
+    /// Creates an object as `draft` makes it; or, if it exists and the caller may manage it, has `compare`
+    /// check its settings. `draft` may read the records under `related`. Returns whether it was created.
+    async fn put_object<T: Object>(
+        &self,
+        by: &Caller,
+        key: &RecordKey,
+        related: &[RecordKey],
+        compare: impl Fn(&T) -> Answer<Vec<Difference>> + Sync,
+        draft: impl Fn(Option<&Arc<Record>>) -> Answer<Draft> + Sync,
+    ) -> Answer<(bool, Entry<T>)> {
+        let mut created = false;
+        let rule = |latest: Option<&Arc<Record>>| {
+            created = latest.is_none_or(|latest| latest.state == State::Free);
+            if created {
+                return draft(latest).map(Step::Write);
+            }
+            // The name of an object that is being deleted stays taken until its record is free.
+            let own =
+                live::<T>(latest).ok().filter(|it| self.require(by, it.1, Right::Manage).is_ok());
+            let (latest, object) = own.ok_or(Refusal::NameTaken { what: T::WORD })?;
+            match compare(object)? {
+                differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
+                differences => Err(Refusal::ConfigDiffers(differences)),
+            }
+        };
+        let record = self.alter_with(key, related, rule).await?;
+        if created && self.catalog.user_by_id(by.user).is_none() {
+            // The owner was deleted meanwhile, and that deletion did not see the new object.
+            self.delete_owned::<T>(key, &record).await?;
+            return Err(Refusal::Unauthenticated);
+        }
+        if created {
+            let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
+            by.note(event, (T::WORD, &name_of(key)), "");
+        }
+        Ok((created, entry(key, record)?))
+    }
+
+    /// The stream of a queue or a topic, as operations see it.
+    pub(super) fn stream_of<T: Object>(&self, record: &Record, object: &T) -> Answer<StreamRef> {
+        let replicas = usize::try_from(object.replicas()).unwrap_or(1);
+        let (generation, version) = (record.generation, record.version);
+        let stream = self.coordinator.stream(generation, version, object.data_key(), replicas);
+        stream.ok_or_else(|| {
+            tracing::error!(stream = %generation, kind = T::WORD, "a data key does not unwrap");
+            Refusal::Internal
+        })
+    }
+
+    /// The stream of a live queue or topic.
+    pub(super) fn live_stream(&self, record: &Record) -> Option<StreamRef> {
+        if record.state != State::Live {
+            return None;
+        }
+        let stream = match &record.value {
+            Value::Queue(queue) => self.stream_of(record, queue),
+            Value::Topic(topic) => self.stream_of(record, topic),
+            _ => return None,
+        };
+        stream.ok()
     }
 
     /// The next version of a live object.
@@ -140,7 +224,7 @@ impl Broker {
             key.name.starts_with(prefix.as_bytes())
                 && after.is_none_or(|after| key.name.as_slice() > after)
         };
-        let owned = T::owned_by(self, owner).into_iter().filter(|(key, _)| wanted(key));
+        let owned = T::owned_by(&self.catalog, owner).into_iter().filter(|(key, _)| wanted(key));
         let entries = owned.filter_map(|(key, record)| entry::<T>(&key, record).ok());
         let visible = entries.filter(|entry| !self.rights_on(by, &entry.value).is_empty());
         visible.take(limit).collect()

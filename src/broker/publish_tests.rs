@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 fn message(text: &str, routing_key: &str) -> OutgoingMessage {
     let routing_key = Some(routing_key.to_owned());
-    OutgoingMessage { routing_key, ..OutgoingMessage::of(Body::Text(text.to_owned())) }
+    let mut message = OutgoingMessage::of(Body::Text(text.to_owned()));
+    message.content.routing_key = routing_key;
+    message
 }
 
 async fn publish(broker: &Arc<Broker>, by: &Caller, text: &str, routing_key: &str) -> i32 {

@@ -2,6 +2,9 @@
 
 use super::cluster::layout::AtRisk;
 
+/// The name is new, or its deletion began and was refused: the client has to try again.
+pub(super) const CHANGED: Refusal = Refusal::Overloaded { why: "it has just changed" };
+
 /// A refusal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {

@@ -100,8 +100,8 @@ async fn send(broker: &Broker, by: &Caller, text: &str) -> SendStatus {
 }
 
 async fn send_grouped(broker: &Broker, by: &Caller, text: &str, group: &str) {
-    let message = OutgoingMessage::of(Body::Text(text.to_owned()));
-    let message = OutgoingMessage { group: Some(group.to_owned()), ..message };
+    let mut message = OutgoingMessage::of(Body::Text(text.to_owned()));
+    message.content.group = Some(group.to_owned());
     assert!(matches!(send_message(broker, by, message).await, SendStatus::Stored { .. }));
 }
 

@@ -13,6 +13,7 @@ use crate::layout::members::Layout;
 use crate::membership::Members;
 use crate::metadata::testing::{Nodes, registers_alone};
 use crate::metadata::{Layouts, Registers};
+use crate::protocol::record::{Kind, Record, RecordKey};
 use crate::replication::Replication;
 use crate::replication::quorum::coordinator::CoordinatorParts;
 use crate::replication::quorum::peers::Peers;
@@ -73,7 +74,12 @@ pub(crate) fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClo
 
 /// A broker whose records are decided among these nodes; it is the first of them.
 pub(crate) fn broker_among(nodes: &Nodes) -> Arc<Broker> {
-    let (store, registers) = nodes.start_on_disk(ME);
+    broker_at(nodes, ME)
+}
+
+/// The broker of one of these nodes. It shares its records with the others, and keeps messages alone.
+pub(crate) fn broker_at(nodes: &Nodes, node: NodeId) -> Arc<Broker> {
+    let (store, registers) = nodes.start_on_disk(node);
     broker_on(store, registers, BrokerSettings { registration_open: true, admin_configured: false })
         .0
 }
@@ -85,7 +91,7 @@ fn broker_on(
 ) -> (Arc<Broker>, Arc<TestClock>) {
     let clock = Arc::new(TestClock(AtomicU64::new(1_000_000)));
     let rng = Arc::new(SystemRng);
-    let keys = Arc::new(Keys::derive(&ClusterSecret::generate(&SystemRng), "test"));
+    let keys = Arc::new(Keys::derive(&ClusterSecret::parse(&"A".repeat(44)).unwrap(), "test"));
     let replication = replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>));
     let broker = Broker::new(BrokerParts {
         registers,
@@ -151,7 +157,7 @@ pub(crate) async fn user(broker: &Broker, name: &str) -> Caller {
         user: entry.value.id,
         name,
         admin,
-        credential: Credential::Password,
+        credential: Credential::Password { version: entry.value.password_version },
         origin: HERE.into(),
     }
 }
@@ -159,7 +165,12 @@ pub(crate) async fn user(broker: &Broker, name: &str) -> Caller {
 /// Logs a user in.
 pub(crate) async fn log_in(broker: &Broker, name: &str) -> Caller {
     let new = broker.log_in(name, PASSWORD, 600, HERE).await.unwrap();
-    broker.authenticate_bearer(new.token.as_str(), HERE).unwrap()
+    broker.authenticate_bearer(new.token.as_str(), HERE).await.unwrap()
+}
+
+/// The record of a live queue.
+pub(crate) fn queue_record(broker: &Broker, name: &str) -> Arc<Record> {
+    broker.catalog.live(&RecordKey::new(Kind::Queue, name)).unwrap()
 }
 
 /// The first field that is wrong.

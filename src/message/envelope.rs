@@ -120,6 +120,24 @@ pub enum DeathReason {
 pub struct GroupHash(pub [u8; 16]);
 
 impl Content {
+    /// A body alone, with the default media type of text or of bytes.
+    #[must_use]
+    pub fn of(body: Body) -> Self {
+        let content_type = match body {
+            Body::Text(_) => "text/plain;charset=utf-8",
+            Body::Binary(_) => "application/octet-stream",
+        };
+        Self {
+            body,
+            content_type: content_type.to_owned(),
+            attributes: BTreeMap::new(),
+            routing_key: None,
+            group: None,
+            topic: None,
+            died: None,
+        }
+    }
+
     /// Bytes that count against a queue's `max_message_bytes`.
     #[must_use]
     pub fn size(&self) -> usize {

@@ -117,9 +117,10 @@ impl Registers {
         }
         // The layout says which nodes are the record's homes.
         if !self.homes.is_layout_fresh() {
-            self.homes.confirm(&RecordKey::layout()).await?;
+            Box::pin(self.confirm(&RecordKey::layout())).await?;
         }
-        self.homes.confirm(key).await
+        // Boxed: few requests get here, and all would carry the size of this future.
+        Box::pin(self.confirm(key)).await
     }
 
     /// Brings this node's copy of a record up to what is decided. Called before a request is told that

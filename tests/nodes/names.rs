@@ -19,8 +19,8 @@ use tertulia::broker::access::rights::right_name;
 use tertulia::broker::cluster::{ClusterState, Liveness, Role};
 use tertulia::broker::messages::stats::{CopyState, QueueStats};
 use tertulia::broker::{
-    Action, Broker, Caller, Deleted, Demand, Durability, Messages, Named, Outcome, OutgoingMessage,
-    Owned, QueueChange, ReceiveRequest, Refusal, SendStatus, SessionTerms, Settlement, Source,
+    Action, Broker, Caller, Deleted, Durability, Messages, Outcome, OutgoingMessage, Owned,
+    QueueChange, ReceiveRequest, Refusal, SendStatus, SessionTerms, Settlement, Source,
     SubscriptionChange, TopicChange, UserPatch, Verdict, etag,
 };
 use tertulia::message::envelope::Body;
@@ -46,8 +46,7 @@ impl Cluster {
 
     /// Authenticates a token at a node, as a request does.
     async fn with(&self, at: usize, token: &str) -> Result<Caller, Refusal> {
-        self.broker(at).acquaint_token(token).await?;
-        self.broker(at).authenticate_bearer(token, HERE)
+        self.broker(at).authenticate_bearer(token, HERE).await
     }
 
     /// Makes so many queues that a node which was away hears of the last ones late.
@@ -67,7 +66,6 @@ impl Cluster {
     /// Sends one message for a caller that is authenticated already.
     async fn send_by(&self, at: usize, by: &Caller, queue: &str) -> Result<(), Refusal> {
         let broker = self.broker(at);
-        broker.acquaint(by, Named::Queue(queue), Demand::Right(Right::Send)).await?;
         let message = vec![OutgoingMessage::of(Body::Text("hello".into()))];
         let sent = broker.send(by, queue, message, Durability::Quorum, None).await?.remove(0);
         match sent.status {
@@ -325,9 +323,9 @@ async fn r42_a_node_that_is_cut_off_fails_closed() {
     let knows = async || !cluster.node(2).registers().is_catching_up();
     eventually("it sees that they are gone", Duration::from_secs(10), knows).await;
     cut_off(cluster.with(2, &token).await);
-    cut_off(cluster.broker(2).acquaint(&by, Named::Queue("q"), Demand::Owner).await);
+    cut_off(cluster.broker(2).get_queue(&by, "q").await);
     // A name that it does not know is not said to be absent either.
-    cut_off(cluster.broker(2).acquaint(&by, Named::Queue("other"), Demand::Owner).await);
+    cut_off(cluster.broker(2).get_queue(&by, "other").await);
     let put = cluster.broker(2).put_queue(&by, "r", QueueChange::default()).await;
     assert_eq!(put.err(), Some(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored }));
     cluster.start_node(0).await;
@@ -452,10 +450,7 @@ async fn r41_a_node_that_was_away_refuses_by_nothing_that_is_past() {
     let read = etag(&changed.record);
     cluster.start_node(2).await;
     let here = cluster.broker(2);
-    let update = async {
-        here.acquaint_version(Named::Queue(jobs), &read).await?;
-        here.update_queue(&by, jobs, lease(8), Some(&read)).await
-    };
+    let update = here.update_queue(&by, jobs, lease(8), Some(&read));
     let answers = tokio::join!(
         update,
         here.delete_user(&by, leo, Owned::Refuse, None),
@@ -596,7 +591,6 @@ async fn r36_whoever_subscribes_through_any_node_is_among_the_readers() {
     cluster.broker(0).put_topic(&by, "news", TopicChange::default()).await.unwrap();
     let subscribe_to = async |topic: &str, n: usize, change: SubscriptionChange| {
         let (broker, name) = (cluster.broker(n % 3), format!("s{n}"));
-        broker.acquaint(&by, Named::Topic(topic), Demand::Nothing).await.unwrap();
         broker.put_subscription(&by, topic, &name, &change).await.unwrap();
     };
     let subscribe = async |n: usize, change| subscribe_to("news", n, change).await;
@@ -710,11 +704,11 @@ async fn g19_every_node_tells_what_the_majority_has_and_who_is_gone() {
     };
     cluster.eventually(0, async |broker| gone(&broker.cluster().await)).await;
     // The worker that repairs with the lost member is reported as failing.
-    let fails = |broker: &Broker| {
-        let workers = broker.list_workers(&alice).unwrap().items;
+    let fails = async |broker: &Broker| {
+        let workers = broker.list_workers(&alice).await.unwrap().items;
         workers.iter().any(|(name, it)| name.starts_with("repair with") && it.is_failing)
     };
-    cluster.eventually(0, async |broker| fails(broker)).await;
+    cluster.eventually(0, async |broker| fails(broker).await).await;
     let state = cluster.broker(0).cluster().await;
     assert_eq!((state.members.len(), state.layout_version), (3, 1));
     let third = state.members.iter().find(|it| it.liveness == Liveness::Dead).unwrap();
@@ -733,7 +727,7 @@ async fn g19_every_node_tells_what_the_majority_has_and_who_is_gone() {
     for at in 0..3 {
         cluster.eventually(at, whole).await;
     }
-    cluster.eventually(0, async |broker| !fails(broker)).await;
+    cluster.eventually(0, async |broker| !fails(broker).await).await;
     let stats = cluster.stats(2, &alice).await;
     assert_eq!((stats.ready, stats.leased), (0, 1));
     assert!(stats.replicas.iter().all(|(_, state)| *state == CopyState::InSync));

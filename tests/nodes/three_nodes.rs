@@ -301,7 +301,7 @@ async fn deleting_an_empty_queue_costs_three_calls_a_replica() {
     broker.register(None, HERE, "ana", PASSWORD).await.unwrap();
     let terms = SessionTerms { ttl_seconds: 600, bound: false };
     let session = broker.log_in("ana", PASSWORD, terms, HERE).await.unwrap();
-    let by = broker.authenticate_bearer(session.token.as_str(), HERE).unwrap();
+    let by = broker.authenticate_bearer(session.token.as_str(), HERE).await.unwrap();
     broker.put_queue(&by, "empty", QueueChange::default()).await.unwrap();
     let [calls, ..] = cost((&cluster, &metrics), "deletion of an empty queue", 1, async || {
         let deleted = broker.delete_queue(&by, "empty", Messages::Refuse, None).await;

@@ -119,16 +119,15 @@ impl From<OutgoingMessage> for broker::OutgoingMessage {
             (None, Some(seconds)) => Due::After(seconds),
             (None, None) => Due::Default,
         };
-        Self {
-            body,
-            content_type: message.content_type,
+        let plain = broker::Content::of(body);
+        let content = broker::Content {
+            content_type: message.content_type.unwrap_or(plain.content_type),
             attributes: message.attributes.unwrap_or_default(),
             routing_key: message.routing_key,
             group: message.group,
-            dedup_id: message.dedup_id,
-            due,
-            ttl_seconds: message.ttl_seconds,
-        }
+            ..plain
+        };
+        Self { content, dedup_id: message.dedup_id, due, ttl_seconds: message.ttl_seconds }
     }
 }
 

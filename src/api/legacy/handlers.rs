@@ -13,7 +13,6 @@ use crate::broker::{
     self, Body, Broker, Caller, Credential, Deleted, Durability, Messages, OutgoingMessage,
     QueueChange, SendStatus, SessionTerms, Source, TopicChange,
 };
-use crate::broker::{Demand, Named};
 use poem::{Request, RequestBody};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -111,7 +110,6 @@ struct Call<'a> {
 
 impl Call<'_> {
     async fn run(mut self, route: UserRoute) -> Answer {
-        self.acquaint().await?;
         match route {
             UserRoute::CreateQueue => self.create_queue().await,
             UserRoute::CreateTopic => self.create_topic().await,
@@ -125,20 +123,6 @@ impl Call<'_> {
             UserRoute::DeleteQueue => self.delete_queue().await,
             UserRoute::DeleteTopic => self.delete_topic().await,
         }
-    }
-
-    /// Brings what this node knows of the named objects up to date: other nodes may know more.
-    async fn acquaint(&self) -> Result<(), Refused> {
-        let exchange = topic_of(self.exchange());
-        let named = [
-            (self.queue(), Named::Queue(self.queue()), Demand::Owner),
-            (self.topic(), Named::Topic(self.topic()), Demand::AnyRight),
-            (self.exchange(), Named::Topic(&exchange), Demand::AnyRight),
-        ];
-        for (_, name, demand) in named.into_iter().filter(|(given, ..)| !given.is_empty()) {
-            self.broker.acquaint(self.by, name, demand).await?;
-        }
-        Ok(())
     }
 
     fn queue(&self) -> &str {

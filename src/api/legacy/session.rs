@@ -50,8 +50,7 @@ pub async fn caller(request: &Request, here: &Here) -> Result<Option<Caller>, Re
         Some(caller) => Some(caller),
         None => match cookie(request) {
             Some(token) => {
-                here.app.broker.acquaint_token(&token).await?;
-                let caller = here.app.broker.authenticate_bearer(&token, here.origin())?;
+                let caller = here.app.broker.authenticate_bearer(&token, here.origin()).await?;
                 let _ = here.user.set(caller.name.to_string());
                 Some(caller)
             }

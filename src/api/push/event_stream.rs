@@ -34,7 +34,7 @@ impl Streams {
         /// Unsettled messages at a time. Default: 10.
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
-        open(&auth, SourceName::Queue(queue.0.0), &lease_seconds, &max_in_flight)
+        open(&auth, SourceName::Queue(queue.0.0), &lease_seconds, &max_in_flight).await
     }
 
     /// Receive messages of a subscription as they come
@@ -56,11 +56,11 @@ impl Streams {
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
         let source = SourceName::Subscription { topic: topic.0.0, name: subscription.0.0 };
-        open(&auth, source, &lease_seconds, &max_in_flight)
+        open(&auth, source, &lease_seconds, &max_in_flight).await
     }
 }
 
-fn open(
+async fn open(
     auth: &Auth,
     source: SourceName,
     lease_seconds: &Query<LeaseSeconds>,
@@ -74,7 +74,7 @@ fn open(
         window: Window::Unsettled(usize::try_from(max).unwrap_or(1)),
     };
     let broker = &auth.app.broker;
-    let consumer = broker.consume(broker.standing(auth.caller.clone()), terms)?;
+    let consumer = broker.consume(auth.caller.clone(), terms).await?;
     let place = auth.app.places.take("event_stream")?;
     let feed = Feed { consumer, at: At::Beginning, _place: place };
     Ok(EventStream(Body::from_bytes_stream(events(feed))))

@@ -7,10 +7,8 @@ use crate::api::problem::Problem;
 use crate::api::resources::messages::judge_batch;
 use crate::api::resources::settlements::settle_one;
 use crate::api::resources::topic_messages::judge_published;
-use crate::broker::access::connection::ConnectedCaller;
 use crate::broker::refusal::Refusal;
-use crate::broker::{Action, Broker, Demand, Durability, Named, Settlement};
-use crate::protocol::record::Right;
+use crate::broker::{Action, Broker, Caller, Durability, Settlement};
 use std::sync::Arc;
 
 /// What a route calls a header is a field of the frame.
@@ -29,32 +27,22 @@ fn about_frame(refusal: Refusal) -> Problem {
 }
 
 /// Does what the REST routes do.
-pub(super) async fn perform(
-    broker: &Arc<Broker>,
-    standing: &ConnectedCaller,
-    op: Op,
-) -> Result<Outcome, Problem> {
-    let by = &standing.by;
-    broker.believe(by, None).await?;
+pub(super) async fn perform(broker: &Arc<Broker>, by: &Caller, op: Op) -> Result<Outcome, Problem> {
+    broker.revalidate(by).await?;
     let settle = async |settlement: Settlement| {
-        let source = broker.source_of_receipt(&settlement.receipt)?;
-        broker.believe(by, Some(source.as_source())).await?;
+        let source = broker.source_of_receipt(&settlement.receipt).await?;
         settle_one(broker, by, source.as_source(), settlement).await
     };
     match op {
         Op::Send(it) => {
             let messages = it.messages.into_iter().map(Into::into).collect();
             let key = it.idempotency_key.as_deref();
-            let named = Named::Queue(&it.queue);
-            broker.acquaint(by, named, Demand::Right(Right::Send)).await?;
             let sent = broker.send(by, &it.queue, messages, Durability::Quorum, key).await;
             judge_batch(sent.map_err(about_frame)?).map(Outcome::Sent)
         }
         Op::Publish(it) => {
             let messages = it.messages.into_iter().map(Into::into).collect();
             let (durability, key) = (Durability::Quorum, it.idempotency_key.as_deref());
-            let named = Named::Topic(&it.topic);
-            broker.acquaint(by, named, Demand::Right(Right::Publish)).await?;
             let publish = broker.publish(by, &it.topic, messages, durability, false, key);
             judge_published(publish.await.map_err(about_frame)?).map(Outcome::Published)
         }

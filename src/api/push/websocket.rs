@@ -13,7 +13,7 @@ use crate::api::codes;
 use crate::api::context::Here;
 use crate::api::problem::{Problem, from_error};
 use crate::base::limits;
-use crate::broker::access::connection::ConnectedCaller;
+use crate::broker::Caller;
 use crate::broker::messages::consumers::{ConsumerTerms, Handle};
 use crate::broker::refusal::Refusal;
 use crate::broker::{Consumer, End, Farewell, ReceivedMessage, Window};
@@ -45,7 +45,6 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
     let key = check(&request, &here)?;
     // Each operation checks by itself whether the scopes of an API key allow it.
     let caller = identify(&request, &here).await?;
-    let standing = caller.map(|caller| here.app.broker.standing(caller));
     let place = here.app.places.take("websocket")?;
     let parts =
         (request.data::<Upgrades>(), request.data::<BodyMemory>(), request.data::<InFlight>());
@@ -55,7 +54,7 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
     let upgrade = request.take_upgrade().map_err(|_| not_a_websocket("header.Upgrade"))?;
     let open = Opening { here, upgrade, memory: memory.clone(), slot: slot.clone(), place };
     let tasks = upgrades.clone();
-    upgrades.serve(async move { open.serve(standing, tasks).await });
+    upgrades.serve(async move { open.serve(caller, tasks).await });
     Ok(Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(CONNECTION, "upgrade")
@@ -112,7 +111,7 @@ struct Opening {
 }
 
 impl Opening {
-    async fn serve(self, standing: Option<ConnectedCaller>, tasks: Upgrades) {
+    async fn serve(self, caller: Option<Caller>, tasks: Upgrades) {
         let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIME, self.upgrade).await else { return };
         let max = self.here.app.max_body_bytes;
         let config = WebSocketConfig::default()
@@ -122,12 +121,12 @@ impl Opening {
             .write_buffer_size(0);
         let stream = Metered::new(stream, self.memory);
         let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
-        let standing = match standing {
-            Some(standing) => Ok(standing),
+        let caller = match caller {
+            Some(caller) => Ok(caller),
             None => hello(&mut socket, &self.here).await,
         };
-        let standing = match standing {
-            Ok(standing) => standing,
+        let caller = match caller {
+            Ok(caller) => caller,
             Err(leaving) => return close(&mut socket, leaving).await,
         };
         let connection = Connection {
@@ -135,7 +134,7 @@ impl Opening {
             tasks,
             slot: self.slot,
             socket,
-            standing,
+            caller,
             consumers: BTreeMap::new(),
             last_consumer: 0,
             pulls: FuturesUnordered::new(),
@@ -169,7 +168,7 @@ enum Leaving {
 }
 
 /// The first frame of a client without credentials.
-async fn hello(socket: &mut Socket, here: &Here) -> Result<ConnectedCaller, Leaving> {
+async fn hello(socket: &mut Socket, here: &Here) -> Result<Caller, Leaving> {
     let broker = &here.app.broker;
     let first = async {
         loop {
@@ -189,20 +188,18 @@ async fn hello(socket: &mut Socket, here: &Here) -> Result<ConnectedCaller, Leav
     let (reference, op) = frames::read(&text);
     drop(socket.get_mut().take());
     let caller = match op {
-        Ok(Op::Hello(hello)) => match broker.acquaint_token(hello.token.as_str()).await {
-            Ok(()) => broker.authenticate_bearer(hello.token.as_str(), here.origin()),
-            Err(refusal) => Err(refusal),
-        }
-        .map_err(Problem::from),
+        Ok(Op::Hello(hello)) => broker
+            .authenticate_bearer(hello.token.as_str(), here.origin())
+            .await
+            .map_err(Problem::from),
         Ok(_) => Err(crate::api::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
-    let standing = caller.map(|caller| broker.standing(caller));
-    let outcome = standing.as_ref().map(|_| Outcome::Done).map_err(|p| signed(p.clone(), here));
+    let outcome = caller.as_ref().map(|_| Outcome::Done).map_err(|p| signed(p.clone(), here));
     let answer = frames::answer(reference.as_ref(), &outcome);
     let sent = socket.send(Message::text(answer)).await;
     sent.map_err(|_| Leaving::Broken)?;
-    standing.map_err(|_| Leaving::Unauthenticated)
+    caller.map_err(|_| Leaving::Unauthenticated)
 }
 
 fn signed(mut problem: Problem, here: &Here) -> Problem {
@@ -262,7 +259,7 @@ struct Connection {
     tasks: Upgrades,
     slot: InFlight,
     socket: Socket,
-    standing: ConnectedCaller,
+    caller: Caller,
     consumers: BTreeMap<u32, Handle>,
     last_consumer: u32,
     /// The consumers that wait for a message.
@@ -340,7 +337,7 @@ impl Connection {
 
     /// Checks the credentials and the client's silence, and forgets consumers that are done.
     fn tidy(&mut self) -> Result<(), Leaving> {
-        if !self.here.app.broker.stands(&self.standing) {
+        if !self.here.app.broker.is_current(&self.caller) {
             return Err(Leaving::Unauthenticated);
         }
         if self.heard.elapsed() >= limits::SILENCE_TIME {
@@ -398,7 +395,7 @@ impl Connection {
                 Err(Leaving::Closed { well })
             }
             Some(Ok(Message::Text(text))) => {
-                if !self.here.app.broker.stands(&self.standing) {
+                if !self.here.app.broker.is_current(&self.caller) {
                     return Err(Leaving::Unauthenticated);
                 }
                 self.operate(&text, held).await
@@ -435,7 +432,7 @@ impl Connection {
 
     /// Begins what asks the broker's replicas: it runs to its end, also without the connection.
     fn begin(&mut self, reference: Option<Value>, op: Op, hold: (Held, Working)) {
-        let (broker, standing) = (self.here.app.broker.clone(), self.standing.clone());
+        let (broker, caller) = (self.here.app.broker.clone(), self.caller.clone());
         let (done, result) = oneshot::channel();
         let turn = self.groups.turn(&op);
         self.tasks.run(async move {
@@ -444,7 +441,7 @@ impl Connection {
             if done.is_closed() {
                 return;
             }
-            let outcome = perform(&broker, &standing, op).await;
+            let outcome = perform(&broker, &caller, op).await;
             let _ = done.send(outcome);
             drop(hold);
         });
@@ -466,14 +463,12 @@ impl Connection {
             return Err(Refusal::Quota { what: "consumers of one connection", limit }.into());
         }
         let source = wanted.source().ok_or_else(frames::internal)?;
-        let (broker, by) = (&self.here.app.broker, &self.standing.by);
-        broker.acquaint_source(by, source.as_source()).await?;
         let terms = ConsumerTerms {
             source,
             lease_seconds: wanted.lease_seconds,
             window: Window::Credit(usize::try_from(wanted.credit).unwrap_or(0)),
         };
-        let consumer = self.here.app.broker.consume(self.standing.clone(), terms)?;
+        let consumer = self.here.app.broker.consume(self.caller.clone(), terms).await?;
         self.last_consumer += 1;
         let name = self.last_consumer;
         self.consumers.insert(name, consumer.handle());

@@ -22,7 +22,7 @@ impl Operations {
     /// Which nodes are members
     #[oai(path = "/v1/cluster/layout", method = "get", operation_id = "get_layout")]
     async fn layout(&self, auth: Auth) -> Result<Answer<LayoutView>, Problem> {
-        Ok(Answer::ok(auth.app.broker.layout(&auth.caller)?.into()))
+        Ok(Answer::ok(auth.app.broker.layout(&auth.caller).await?.into()))
     }
 
     /// Change which nodes are members
@@ -40,7 +40,7 @@ impl Operations {
     /// What the node does by itself, and how that goes
     #[oai(path = "/v1/cluster/workers", method = "get", operation_id = "list_workers")]
     async fn workers(&self, auth: Auth) -> Result<Answer<WorkerPage>, Problem> {
-        let page = auth.app.broker.list_workers(&auth.caller)?;
+        let page = auth.app.broker.list_workers(&auth.caller).await?;
         Ok(Answer::ok(WorkerPage::from_page(page, WorkerView::from)))
     }
 

@@ -93,7 +93,7 @@ impl Broker {
     pub async fn delete_api_key(&self, by: &Caller, id: &str) -> Answer<()> {
         let id = ApiKeyId::parse(id).ok_or(Refusal::ApiKeyNotFound)?;
         let key = RecordKey::new(Kind::ApiKey, id.0);
-        let record = self.credential(&key).await?.ok_or(Refusal::ApiKeyNotFound)?;
+        let record = self.find(&key, Refusal::ApiKeyNotFound).await?;
         if record.api_key().is_none_or(|key| key.user != by.user) {
             return Err(Refusal::ApiKeyNotFound);
         }
@@ -132,18 +132,20 @@ mod tests {
         let end = clock.wall_ms() + 1_000;
         let (brief, second) = broker.create_api_key(&ana, "día 2", Some(end), None).await.unwrap();
         assert!(forever.as_str().starts_with("ttk_"));
-        let caller = broker.authenticate_bearer(brief.as_str(), HERE).unwrap();
+        let caller = broker.authenticate_bearer(brief.as_str(), HERE).await.unwrap();
         assert_eq!((caller.user, caller.admin), (ana.user, true));
         let listed = broker.list_api_keys(&ana, None, 100).await.unwrap().items;
         assert_eq!(sorted(&listed), sorted(&[first.clone(), second]));
         clock.advance_ms(1_000);
-        let refused = |token: &Token| broker.authenticate_bearer(token.as_str(), HERE).unwrap_err();
-        assert_eq!(refused(&brief), Refusal::Unauthenticated);
+        let refused = async |token: &Token| {
+            broker.authenticate_bearer(token.as_str(), HERE).await.unwrap_err()
+        };
+        assert_eq!(refused(&brief).await, Refusal::Unauthenticated);
         let listed = broker.list_api_keys(&ana, None, 100).await.unwrap().items;
         assert_eq!(listed, std::slice::from_ref(&first));
-        broker.authenticate_bearer(forever.as_str(), HERE).unwrap();
+        broker.authenticate_bearer(forever.as_str(), HERE).await.unwrap();
         broker.delete_api_key(&ana, &first.id.to_string()).await.unwrap();
-        assert_eq!(refused(&forever), Refusal::Unauthenticated);
+        assert_eq!(refused(&forever).await, Refusal::Unauthenticated);
         let again = broker.delete_api_key(&ana, &first.id.to_string()).await;
         assert_eq!(again, Err(Refusal::ApiKeyNotFound));
         clock.advance_ms(SWEEP_LATE_MS);
@@ -212,12 +214,12 @@ mod tests {
         let (token, _) = broker.create_api_key(&ana, "ci", None, None).await.unwrap();
         let patch = UserPatch { password: Some("another one".into()), ..UserPatch::default() };
         broker.update_user(&root, "ana", patch, None).await.unwrap();
-        broker.authenticate_bearer(token.as_str(), HERE).unwrap();
+        broker.authenticate_bearer(token.as_str(), HERE).await.unwrap();
         let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
         broker.update_user(&root, "ana", disabled(true), None).await.unwrap();
-        let refused = broker.authenticate_bearer(token.as_str(), HERE).unwrap_err();
+        let refused = broker.authenticate_bearer(token.as_str(), HERE).await.unwrap_err();
         assert_eq!(refused, Refusal::Unauthenticated);
         broker.update_user(&root, "ana", disabled(false), None).await.unwrap();
-        broker.authenticate_bearer(token.as_str(), HERE).unwrap();
+        broker.authenticate_bearer(token.as_str(), HERE).await.unwrap();
     }
 }

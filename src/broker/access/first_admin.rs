@@ -1,12 +1,12 @@
 //! The first administrator: the configured one, or else the cluster's first user.
 
-use super::users::{live, live_user, new_user, user_key};
+use super::users::{HASHERS_BUSY, live, live_user, new_user, user_key};
 use crate::base::ids::{Generation, UserId};
 use crate::base::limits::REGISTER_TIME;
 use crate::base::names::UserName;
 use crate::broker::access::absent::ABSENT_MS;
 use crate::broker::audit::{Act, OK};
-use crate::broker::changes::Step;
+use crate::broker::records::Step;
 use crate::broker::{Answer, Broker, Origin, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
@@ -34,9 +34,8 @@ impl Broker {
         let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
         let user = record.user().ok_or(Refusal::UserNotFound)?;
         if !user.admin {
-            let busy = |_| Refusal::Overloaded { why: "too many passwords are being checked" };
             let proved = self.passwords.verify(password, Some(&user.password)).await;
-            if !proved.map_err(busy)? {
+            if !proved.map_err(|_| HASHERS_BUSY)? {
                 return Err(Refusal::NameTaken { what: "user" });
             }
         }

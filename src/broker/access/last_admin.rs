@@ -1,9 +1,10 @@
 //! Makes sure that the cluster never loses its last administrator.
 
-use super::users::{live, user_key};
-use crate::base::ids::Generation;
-use crate::broker::changes::Step;
+use super::users::{live, live_user, user_key};
+use crate::base::ids::{Generation, UserId};
+use crate::broker::records::Step;
 use crate::broker::{Answer, Broker, Outcome, Refusal};
+use crate::metadata::Draft;
 use crate::protocol::record::{Record, RecordKey, State, User};
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use std::sync::Arc;
 pub(in crate::broker) const NEEDS_ANOTHER: Refusal =
     Refusal::Forbidden { needs: "another administrator" };
 
-fn administers(user: &User) -> bool {
+/// Whether a user is an administrator that can log in.
+pub(in crate::broker) fn administers(user: &User) -> bool {
     user.admin && !user.disabled
 }
 
@@ -58,6 +60,18 @@ impl Broker {
         if is_unsure {
             return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
+        self.restore_user(key, before, changed).await?;
+        tracing::warn!("the last administrators removed each other at once: one of them stays");
+        Err(NEEDS_ANOTHER)
+    }
+
+    /// Takes back a change of a user, or its deletion, unless the record has changed again since.
+    pub(in crate::broker) async fn restore_user(
+        &self,
+        key: &RecordKey,
+        before: &User,
+        changed: &Record,
+    ) -> Answer<()> {
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(latest) if latest.version == changed.version => {
                 let generation = match latest.state {
@@ -77,8 +91,32 @@ impl Broker {
             Some(latest) => Ok(Step::Keep(Arc::clone(latest))),
             None => Err(Refusal::UserNotFound),
         };
-        self.alter(key, rule).await?;
-        tracing::warn!("the last administrators removed each other at once: one of them stays");
-        Err(NEEDS_ANOTHER)
+        self.alter(key, rule).await.map(drop)
+    }
+
+    /// Replaces a user's record by what `next` makes of it, if another administrator is left then. Returns the
+    /// user as it was and its new record.
+    pub(in crate::broker) async fn retire_user(
+        &self,
+        key: &RecordKey,
+        id: UserId,
+        next: impl Fn(&Record, &User) -> Answer<Draft> + Sync,
+    ) -> Answer<(User, Arc<Record>)> {
+        let _admins = self.admins.lock().await;
+        let mut before = None;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, user) = live_user(latest)?;
+            if user.id != id {
+                return Err(Refusal::UserNotFound);
+            }
+            let next = next(latest, user)?;
+            self.require_another_admin(user)?;
+            before = Some(user.clone());
+            Ok(Step::Write(next))
+        };
+        let changed = self.alter(key, rule).await?;
+        let before = before.ok_or(Refusal::Internal)?;
+        self.keep_an_admin(key, &before, &changed).await?;
+        Ok((before, changed))
     }
 }

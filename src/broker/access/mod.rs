@@ -2,10 +2,8 @@
 
 pub(super) mod absent;
 pub mod api_keys;
-pub mod connection;
 pub(super) mod first_admin;
 pub(super) mod last_admin;
-pub mod lookup;
 pub(super) mod password_cache;
 pub(super) mod rate_limits;
 pub mod rights;

@@ -1,13 +1,14 @@
 //! What a caller may do: everything is denied unless a rule here allows it.
 
+use super::users::user_key;
 use crate::base::ids::UserId;
 use crate::base::names::QueueName;
 use crate::base::rules::{Rule, rule_on};
 use crate::broker::object::Object;
 use crate::broker::{Answer, Broker, Caller, Credential, Refusal};
-use crate::protocol::record::{Grantee, Record, Right, User};
+use crate::protocol::record::{Grantee, Kind, RecordKey, Right, User};
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::slice::from_ref;
 
 /// A right as the API writes it.
 #[must_use]
@@ -70,15 +71,32 @@ impl Broker {
                 })
             }
             Credential::ApiKey { id, .. } => {
-                self.catalog.api_keys_of(by.user).iter().any(|(_, record)| {
-                    record.api_key().is_some_and(|key| {
-                        key.id == *id && key.expires_ms.is_none_or(|end| end > now_ms)
-                    })
-                })
+                let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+                let key = record.as_ref().and_then(|record| record.api_key());
+                key.is_some_and(|key| key.expires_ms.is_none_or(|end| end > now_ms))
             }
-            Credential::Password => true,
+            Credential::Password { version } => {
+                self.enabled(by, |user| user.password_version) == Some(*version)
+            }
         };
         credential && self.enabled(by, |_| ()).is_some()
+    }
+
+    /// Refuses a caller whose credential has ended since it was authenticated: for waits and connections
+    /// [R45]. Unlike [`Self::is_current`] it asks the homes if this node may have missed that [R42].
+    ///
+    /// # Errors
+    /// `Unauthenticated`, `NotEnoughReplicas`.
+    pub async fn revalidate(&self, by: &Caller) -> Answer<()> {
+        match &by.credential {
+            Credential::Session { key, .. } => self.refresh(from_ref(key)).await?,
+            Credential::ApiKey { id, .. } => {
+                self.refresh(&[RecordKey::new(Kind::ApiKey, id.0)]).await?;
+            }
+            Credential::Password { .. } => {}
+        }
+        self.refresh(&[user_key(&by.name)]).await?;
+        self.is_current(by).then_some(()).ok_or(Refusal::Unauthenticated)
     }
 
     fn enabled<T>(&self, by: &Caller, ask: impl FnOnce(&User) -> T) -> Option<T> {
@@ -90,17 +108,12 @@ impl Broker {
         record.user().filter(|user| !user.disabled).map(ask)
     }
 
-    /// The live queue of that name in the path, if the caller has the right.
-    pub(crate) fn queue_for(
-        &self,
-        by: &Caller,
-        name: &str,
-        right: Right,
-    ) -> Answer<(QueueName, Arc<Record>)> {
-        let (name, record) = self.queue_named(name)?;
-        let queue = record.queue().ok_or(Refusal::QueueNotFound)?;
-        self.require(by, queue, right)?;
-        Ok((name, record))
+    /// Refuses when the caller has no right at all on a queue or a topic.
+    pub(crate) fn require_any<T: Object>(&self, by: &Caller, object: &T) -> Answer<()> {
+        match self.rights_on(by, object).is_empty() {
+            true => Err(Refusal::Forbidden { needs: T::ANY_RIGHT }),
+            false => Ok(()),
+        }
     }
 
     /// Refuses when the caller lacks the right.
@@ -137,11 +150,9 @@ impl Broker {
         by.scopes().is_none() && self.enabled(by, |user| user.admin).unwrap_or(false)
     }
 
-    /// The live queue of that name in the path.
-    pub(crate) fn queue_named(&self, name: &str) -> Answer<(QueueName, Arc<Record>)> {
-        let name = queue_name(name)?;
-        let record = self.catalog.queue(&name).ok_or(Refusal::QueueNotFound)?;
-        Ok((name, record))
+    /// Refuses a caller that is no administrator according to the homes of its record [R41].
+    pub(crate) async fn confirm_admin(&self, by: &Caller) -> Answer<()> {
+        self.look_up(&[user_key(&by.name)], || self.require_admin(by)).await
     }
 }
 
@@ -180,7 +191,7 @@ mod tests {
         let other = user(&broker, "eva").await;
         let third = user(&broker, "leo").await;
         broker.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
-        let queue = || broker.queue_named("q").unwrap().1.queue().unwrap().clone();
+        let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         let all = set(Queue::RIGHTS);
         assert_eq!(broker.rights_on(&owner, &queue()), all);
         assert_eq!(broker.rights_on(&admin, &queue()), all);
@@ -190,10 +201,10 @@ mod tests {
         assert_eq!(broker.rights_on(&other, &queue()), set(&[Right::Send, Right::Receive]));
         assert_eq!(broker.rights_on(&third, &queue()), set(&[Right::Send]));
         let needs = |needs| Some(Refusal::Forbidden { needs });
-        assert!(broker.queue_for(&other, "q", Right::Receive).is_ok());
-        assert_eq!(broker.queue_for(&other, "q", Right::Manage).err(), needs("manage"));
-        assert_eq!(broker.queue_for(&third, "q", Right::Receive).err(), needs("receive"));
-        assert_eq!(broker.queue_for(&third, "x", Right::Send).err(), Some(Refusal::QueueNotFound));
+        assert!(broker.require(&other, &queue(), Right::Receive).is_ok());
+        assert_eq!(broker.require(&other, &queue(), Right::Manage).err(), needs("manage"));
+        assert_eq!(broker.require(&third, &queue(), Right::Receive).err(), needs("receive"));
+        assert_eq!(broker.get_queue(&third, "x").await.err(), Some(Refusal::QueueNotFound));
         assert_eq!(broker.require_owner(&owner, &queue()), Ok(()));
         assert_eq!(broker.require_owner(&admin, &queue()), Ok(()));
         let not_owner = Err(Refusal::NotOwner { what: "queue" });
@@ -209,7 +220,7 @@ mod tests {
         broker.update_user(&admin, "ana", make_admin, None).await.unwrap();
         let second = Caller { admin: true, ..second };
         broker.put_queue(&admin, "q", QueueChange::default()).await.unwrap();
-        let queue = broker.queue_named("q").unwrap().1.queue().unwrap().clone();
+        let queue = queue_record(&broker, "q").queue().unwrap().clone();
         assert_eq!(broker.rights_on(&second, &queue).len(), Queue::RIGHTS.len());
         let session = log_in(&broker, "ana").await;
         assert!(broker.is_current(&session));
@@ -227,7 +238,7 @@ mod tests {
     /// The user of an API key with these scopes.
     async fn scoped(broker: &Broker, by: &Caller, scopes: &[Right]) -> Caller {
         let made = broker.create_api_key(by, "scoped", None, Some(set(scopes))).await.unwrap();
-        broker.authenticate_bearer(made.0.as_str(), HERE).unwrap()
+        broker.authenticate_bearer(made.0.as_str(), HERE).await.unwrap()
     }
 
     #[tokio::test]
@@ -236,12 +247,12 @@ mod tests {
         let admin = user(&broker, "root").await;
         let owner = user(&broker, "ana").await;
         broker.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
-        let queue = || broker.queue_named("q").unwrap().1.queue().unwrap().clone();
+        let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         for by in [&owner, &admin] {
             let key = scoped(&broker, by, &[Right::Receive, Right::Publish]).await;
             assert_eq!(broker.rights_on(&key, &queue()), set(&[Right::Receive]));
-            assert!(broker.queue_for(&key, "q", Right::Receive).is_ok());
-            let refused = broker.queue_for(&key, "q", Right::Send).err();
+            assert!(broker.require(&key, &queue(), Right::Receive).is_ok());
+            let refused = broker.require(&key, &queue(), Right::Send).err();
             assert_eq!(refused, Some(Refusal::OutOfScope { needs: "send" }));
             let manage = Refusal::OutOfScope { needs: "manage" };
             assert_eq!(broker.require_owner(&key, &queue()), Err(manage.clone()));
@@ -260,7 +271,7 @@ mod tests {
         let owner = user(&broker, "ana").await;
         let key = scoped(&broker, &owner, &Right::ALL).await;
         broker.put_queue(&key, "q", QueueChange::default()).await.unwrap();
-        let queue = broker.queue_named("q").unwrap().1.queue().unwrap().clone();
+        let queue = queue_record(&broker, "q").queue().unwrap().clone();
         assert_eq!(broker.rights_on(&key, &queue), set(Queue::RIGHTS));
         let of_admin = scoped(&broker, &admin, &Right::ALL).await;
         assert_eq!(broker.require_owner(&of_admin, &queue), Ok(()));

@@ -1,13 +1,13 @@
 //! Authentication by user name and password, by session or by API key; and the sessions themselves.
 
-use super::users::rate_key;
+use super::users::{HASHERS_BUSY, rate_key, user_key};
 use crate::base::ids::{Generation, SessionId, UserId};
 use crate::base::limits;
 use crate::base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
 use crate::base::names::UserName;
 use crate::broker::audit::{self, Act};
-use crate::broker::changes::Step;
 use crate::broker::cursors::{List, page_limit};
+use crate::broker::records::Step;
 use crate::broker::{Answer, Broker, Caller, Credential, Origin, Page, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, Session, State, User, Value};
@@ -68,48 +68,54 @@ impl Broker {
     /// The caller that a session's token or an API key authenticates.
     ///
     /// # Errors
-    /// `Unauthenticated`, whatever is wrong with it.
-    pub fn authenticate_bearer(&self, token: &str, origin: impl Into<Origin>) -> Answer<Caller> {
-        self.bearer(token, origin.into()).ok_or(Refusal::Unauthenticated)
-    }
-
-    fn bearer(&self, token: &str, origin: Origin) -> Option<Caller> {
-        let (kind, hash) = self.keys.token_hash(token)?;
-        let kind = match kind {
-            TokenKind::Session => Kind::Session,
-            TokenKind::ApiKey => Kind::ApiKey,
+    /// `Unauthenticated`, whatever is wrong with the token; `NotEnoughReplicas` when this node cannot tell.
+    pub async fn authenticate_bearer(
+        &self,
+        token: &str,
+        origin: impl Into<Origin>,
+    ) -> Answer<Caller> {
+        let origin = origin.into();
+        let key = match self.keys.token_hash(token).ok_or(Refusal::Unauthenticated)? {
+            (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
+            (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
         };
-        let key = RecordKey::new(kind, hash);
-        let record = self.catalog.live(&key)?;
-        let (user, expires_ms, credential) = match &record.value {
-            Value::Session(it) => {
-                (it.user, Some(it.expires_ms), Credential::Session { id: it.id, key })
-            }
+        let record = self.find(&key, Refusal::Unauthenticated).await?;
+        let (user, user_name, expires_ms, credential) = match &record.value {
+            Value::Session(it) => (
+                it.user,
+                &it.user_name,
+                Some(it.expires_ms),
+                Credential::Session { id: it.id, key },
+            ),
             Value::ApiKey(it) => {
                 let scopes = it.scopes.clone();
-                (it.user, it.expires_ms, Credential::ApiKey { id: it.id, scopes })
+                (it.user, &it.user_name, it.expires_ms, Credential::ApiKey { id: it.id, scopes })
             }
-            _ => return None,
+            _ => return Err(Refusal::Unauthenticated),
         };
         if expires_ms.is_some_and(|end| end <= self.clock.wall_ms()) {
-            return None;
+            return Err(Refusal::Unauthenticated);
         }
-        let (name, owner) = self.catalog.user_by_id(user)?;
-        let user = owner.user().filter(|user| !user.disabled)?;
-        if let Some(session) = record.session() {
-            if !user.keeps(session) {
-                return None;
-            }
-            if session.bound && session.address != address_text(origin.address) {
-                let id = session.id.to_string();
-                let (event, object, outcome) = ("use_session", ("session", &*id), "elsewhere");
-                Act { event, actor: name.as_str(), object, outcome, detail: "" }.note(&origin);
-                return None;
-            }
+        let session = record.session();
+        let holder = || {
+            let (name, holder) = self.catalog.user_by_id(user).ok_or(Refusal::Unauthenticated)?;
+            let accepts = |it: &&User| !it.disabled && session.is_none_or(|own| it.keeps(own));
+            Ok((name, holder.user().filter(accepts).ok_or(Refusal::Unauthenticated)?.admin))
+        };
+        let keys = [RecordKey::new(Kind::User, user_name.as_str())];
+        let (name, admin) = self.look_up(&keys, holder).await?;
+        if let Some(session) = session
+            && session.bound
+            && session.address != address_text(origin.address)
+        {
+            let id = session.id.to_string();
+            let (event, object, outcome) = ("use_session", ("session", &*id), "elsewhere");
+            Act { event, actor: name.as_str(), object, outcome, detail: "" }.note(&origin);
+            return Err(Refusal::Unauthenticated);
         }
         // An API key with scopes does not administer.
         let limited = matches!(&credential, Credential::ApiKey { scopes: Some(_), .. });
-        Some(Caller { user: user.id, name, admin: user.admin && !limited, credential, origin })
+        Ok(Caller { user, name, admin: admin && !limited, credential, origin })
     }
 
     /// The caller that a user name and a password authenticate, as HTTP Basic sends them with every request.
@@ -128,9 +134,11 @@ impl Broker {
         // would not be limited.
         let within = self.logins.check(&rate_key(address), self.clock.boottime_ms());
         within.inspect_err(|refusal| note_login_refused("login", name, refusal, &origin))?;
-        self.acquaint_user(name).await?;
-        if let Some(caller) = self.remembered(name, password, &origin) {
-            return Ok(caller);
+        if let Ok(name) = UserName::parse(name) {
+            self.refresh(&[user_key(&name)]).await?;
+            if let Some(caller) = self.remembered(name, password, &origin) {
+                return Ok(caller);
+            }
         }
         let (name, user) = self.check_password(name, password, &origin, "login").await?;
         let entry = self.basic.entry(user.id, user.password_version, password, address);
@@ -141,8 +149,7 @@ impl Broker {
         Ok(caller)
     }
 
-    fn remembered(&self, name: &str, password: &str, origin: &Origin) -> Option<Caller> {
-        let name = UserName::parse(name).ok()?;
+    fn remembered(&self, name: UserName, password: &str, origin: &Origin) -> Option<Caller> {
         let record = self.catalog.user(&name)?;
         // The current record of the user [F21]; a disabled user takes as long as an unknown one.
         let user = record.user().filter(|user| !user.disabled)?;
@@ -233,7 +240,7 @@ impl Broker {
     pub async fn delete_session(&self, by: &Caller, id: &str) -> Answer<()> {
         let id = SessionId::parse(id).ok_or(Refusal::SessionNotFound)?;
         let key = RecordKey::new(Kind::Session, id.0);
-        let record = self.credential(&key).await?.ok_or(Refusal::SessionNotFound)?;
+        let record = self.find(&key, Refusal::SessionNotFound).await?;
         let own = record.session().is_some_and(|session| session.user == by.user);
         if !own && !self.is_admin(by) {
             return Err(Refusal::SessionNotFound);
@@ -279,11 +286,7 @@ impl Broker {
         origin: &Origin,
         event: &'static str,
     ) -> Answer<(UserName, User)> {
-        let mut checked = self.try_password(name, password, origin.address).await;
-        // For an unknown name the homes were asked before: both cases take one query.
-        if checked == Err(Refusal::BadCredentials) && self.acquaint_user_anew(name).await? {
-            checked = self.try_password(name, password, origin.address).await;
-        }
+        let checked = self.try_password(name, password, origin.address).await;
         match &checked {
             Ok(_) => count_login(audit::OK),
             Err(refusal) => note_login_refused(event, name, refusal, origin),
@@ -297,18 +300,27 @@ impl Broker {
         password: &str,
         address: IpAddr,
     ) -> Answer<(UserName, User)> {
-        self.acquaint_user(name).await?;
+        let name = UserName::parse(name).ok();
+        let key = name.as_ref().map(user_key);
+        self.refresh(key.as_slice()).await?;
         let now_ms = self.clock.boottime_ms();
         self.logins.take(&rate_key(address), now_ms)?;
-        let name = UserName::parse(name).ok();
         if let Some(name) = &name {
             self.failures.check(name, now_ms)?;
         }
-        let record = name.as_ref().and_then(|name| self.catalog.user(name));
+        let latest = || key.as_ref().and_then(|key| self.catalog.live(key));
+        let mut record = latest();
+        let mut matches = self.matches(password, record.as_deref()).await?;
+        let mut confirmed = Ok(());
+        if !matches {
+            // The user or its password may be new [R41]. Known and unknown names both take this one query.
+            confirmed = self.confirm_all(key.as_slice()).await;
+            if latest() != record {
+                record = latest();
+                matches = self.matches(password, record.as_deref()).await?;
+            }
+        }
         let user = record.as_deref().and_then(Record::user);
-        let hash = user.map(|user| user.password.as_str());
-        let busy = |_| Refusal::Overloaded { why: "too many passwords are being checked" };
-        let matches = self.passwords.verify(password, hash).await.map_err(busy)?;
         let Some(name) = name else { return Err(Refusal::BadCredentials) };
         // Other attempts may have failed meanwhile: parallel guesses get no more tries than serial ones.
         let now_ms = self.clock.boottime_ms();
@@ -318,10 +330,19 @@ impl Broker {
                 Ok((name, user.clone()))
             }
             _ => {
+                // The guess counts also if the homes did not answer.
                 self.failures.take(&name, now_ms)?;
-                Err(Refusal::BadCredentials)
+                confirmed.and(Err(Refusal::BadCredentials))
             }
         }
+    }
+
+    /// Whether a record is of an enabled user with this password. Takes one scrypt even without a record.
+    async fn matches(&self, password: &str, record: Option<&Record>) -> Answer<bool> {
+        let user = record.and_then(Record::user);
+        let verified =
+            self.passwords.verify(password, user.map(|user| user.password.as_str())).await;
+        Ok(verified.map_err(|_| HASHERS_BUSY)? && user.is_some_and(|user| !user.disabled))
     }
 
     /// Whether the name still has the same user and password, and the user was not disabled since.
@@ -422,8 +443,8 @@ fn session_ms(ttl_seconds: i32) -> Answer<u64> {
 }
 
 fn caller(name: UserName, user: &User, origin: &Origin) -> Caller {
-    let (credential, origin) = (Credential::Password, origin.clone());
-    Caller { user: user.id, name, admin: user.admin, credential, origin }
+    let credential = Credential::Password { version: user.password_version };
+    Caller { user: user.id, name, admin: user.admin, credential, origin: origin.clone() }
 }
 
 /// An address as a session's record holds it.

@@ -1,20 +1,17 @@
 //! Users: their records, their passwords, and which of them are administrators.
 
-use super::lookup::Named;
 use crate::base::ids::{Generation, SessionId, UserId};
-use crate::base::limits::REGISTER_TIME;
 use crate::base::names::UserName;
 use crate::broker::audit::{Act, OK, note_refused};
-use crate::broker::changes::{Step, free_draft};
 use crate::broker::cursors::{List, page_limit};
-use crate::broker::object::Object as _;
+use crate::broker::records::Step;
 use crate::broker::{
-    Answer, Broker, Caller, Credential, Entry, Fault, Origin, Outcome, Page, Refusal,
-    check_if_match,
+    Answer, Broker, Caller, Credential, Entry, Fault, Origin, Page, Refusal, check_if_match,
 };
 use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Queue, Record, RecordKey, State, Topic, User, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
 use std::net::IpAddr;
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -23,6 +20,9 @@ use tokio::time::timeout;
 const PASSWORD_CHARS: (usize, usize) = (8, 128);
 /// How long a request waits for the records of ended credentials to be freed.
 const CLEARING_TIME: Duration = Duration::from_secs(1);
+/// The refusal when too many passwords wait to be hashed.
+pub(super) const HASHERS_BUSY: Refusal =
+    Refusal::Overloaded { why: "too many passwords are being checked" };
 
 /// What is to change of a user; what is absent stays.
 #[derive(Clone, Default)]
@@ -37,18 +37,13 @@ pub struct UserPatch {
     pub disabled: Option<bool>,
 }
 
-/// What becomes of a deleted user's queues and topics. Its subscriptions go with it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Owned {
-    /// A user that owns any is not deleted.
-    Refuse,
-    /// They are deleted, too.
-    Delete,
-    /// They are transferred to this user.
-    Transfer(UserName),
-}
-
 impl Broker {
+    /// Whether this node knows of no user yet.
+    #[must_use]
+    pub fn has_no_users(&self) -> bool {
+        self.catalog.count_users() == 0
+    }
+
     /// A live user's name.
     #[must_use]
     pub fn user_name(&self, id: UserId) -> Option<String> {
@@ -104,8 +99,7 @@ impl Broker {
     /// # Errors
     /// `Forbidden` for others, whether or not the user exists; `Invalid`, `UserNotFound`.
     pub async fn get_user(&self, by: &Caller, name: &str) -> Answer<Entry<User>> {
-        let name = self.user_for(by, name)?;
-        let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
+        let (name, record) = self.user_for(by, name, None).await?;
         entry(&name, record)
     }
 
@@ -120,7 +114,7 @@ impl Broker {
         cursor: Option<&str>,
         limit: i32,
     ) -> Answer<Page<Entry<User>>> {
-        self.require_admin(by)?;
+        self.confirm_admin(by).await?;
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"users", prefix.as_bytes()];
         let list = List::new(&parts);
@@ -150,13 +144,11 @@ impl Broker {
         patch: UserPatch,
         if_match: Option<&str>,
     ) -> Answer<Entry<User>> {
-        let name = self.user_for(by, name)?;
         if patch.admin.is_some() || patch.disabled.is_some() {
-            self.require_admin(by)?;
+            self.confirm_admin(by).await?;
         }
-        let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
+        let (name, record) = self.user_for(by, name, if_match).await?;
         let id = record.user().ok_or(Refusal::UserNotFound)?.id;
-        check_if_match(if_match, &record)?;
         let known_version = self.check_current(by, &name, &record, &patch).await?;
         let password = match &patch.password {
             Some(password) => Some(self.hash(password).await?),
@@ -210,70 +202,10 @@ impl Broker {
         entry(&name, record)
     }
 
-    /// Deletes a user with its sessions, API keys and (as they name its id) grants.
-    ///
-    /// # Errors
-    /// `Forbidden` (also for the last administrator), `UserNotFound`, `StillOwns`, `Invalid`,
-    /// `Quota` of the new owner, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn delete_user(
-        &self,
-        by: &Caller,
-        name: &str,
-        owned: Owned,
-        if_match: Option<&str>,
-    ) -> Answer<()> {
-        if let Owned::Transfer(heir) = &owned {
-            self.acquaint_user(heir.as_str()).await?;
-        }
-        let name = self.user_for(by, name)?;
-        // Objects of the user that this node does not know yet would be left without an owner.
-        if !self.registers.hears_within(REGISTER_TIME).await {
-            return Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored });
-        }
-        let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
-        let user = record.user().ok_or(Refusal::UserNotFound)?;
-        check_if_match(if_match, &record)?;
-        // Checked before any objects are deleted, and again below, on the latest record.
-        if by.user != user.id {
-            self.require_admin(by)?;
-        }
-        self.require_another_admin(user)?;
-        let owns_some = !Queue::owned_by(self, user.id).is_empty()
-            || !Topic::owned_by(self, user.id).is_empty();
-        let gives_up = owns_some && owned != Owned::Refuse;
-        self.give_up_objects(&name, user, &owned).await?;
-        let admins = self.admins.lock().await;
-        let mut before = None;
-        let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, now) = live_user(latest)?;
-            // Once its objects are deleted or transferred, the user is deleted even if its etag has changed.
-            if !gives_up {
-                check_if_match(if_match, latest)?;
-            }
-            if now.id != user.id {
-                return Err(Refusal::UserNotFound);
-            }
-            if by.user != now.id {
-                self.require_admin(by)?;
-            }
-            self.require_another_admin(now)?;
-            before = Some(now.clone());
-            Ok(Step::Write(free_draft(latest)))
-        };
-        let freed = self.alter(&user_key(&name), rule).await?;
-        if let Some(before) = &before {
-            self.keep_an_admin(&user_key(&name), before, &freed).await?;
-        }
-        drop(admins);
-        // Objects may have been created in the meantime. No more can follow, as their owner is gone now.
-        self.give_up_objects(&name, user, &Owned::Delete).await?;
-        self.end_subscriptions_by(user.id).await?;
-        by.note("delete_user", ("user", name.as_str()), "");
-        let sessions = self.catalog.sessions_of(user.id);
-        let api_keys = self.catalog.api_keys_of(user.id);
-        let keys = sessions.into_iter().chain(api_keys).map(|(key, _)| key).collect();
-        self.clear_away(keys).await;
-        Ok(())
+    /// Frees the records of a deleted user's sessions and API keys.
+    pub(in crate::broker) async fn clear_credentials(&self, user: UserId) {
+        let all = self.catalog.sessions_of(user).into_iter().chain(self.catalog.api_keys_of(user));
+        self.clear_away(all.map(|(key, _)| key).collect()).await;
     }
 
     /// Frees the records of credentials that are no longer accepted. That takes long while a node is away
@@ -284,15 +216,24 @@ impl Broker {
         }
     }
 
-    /// The user named in the path, if the caller may see and change it: itself, or any user for an
-    /// administrator.
-    fn user_for(&self, by: &Caller, name: &str) -> Answer<UserName> {
-        if name == "me" || name == by.name.as_str() {
-            return Ok(by.name.clone());
+    /// The user named in the path, if it has the version `if_match` and the caller may see and change it:
+    /// itself, or any user for an administrator.
+    pub(in crate::broker) async fn user_for(
+        &self,
+        by: &Caller,
+        name: &str,
+        if_match: Option<&str>,
+    ) -> Answer<(UserName, Arc<Record>)> {
+        let name = if name == "me" { by.name.clone() } else { user_in_path(name)? };
+        if name != by.name {
+            self.confirm_admin(by).await?;
         }
-        let name = user_in_path(name)?;
-        self.require_admin(by)?;
-        Ok(name)
+        let judge = || {
+            let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
+            check_if_match(if_match, &record).map(|()| record)
+        };
+        let record = self.look_up(&[user_key(&name)], judge).await?;
+        Ok((name, record))
     }
 
     pub(in crate::broker) async fn create_user(
@@ -302,20 +243,17 @@ impl Broker {
         admin: bool,
     ) -> Answer<()> {
         let key = user_key(name);
-        let taken =
-            |latest: Option<&Arc<Record>>| latest.is_some_and(|record| record.state != State::Free);
-        // Checked before the expensive hash. The name may have been freed through another node.
-        self.acquaint_declared(Named::User(name.as_str())).await?;
-        if taken(self.catalog.get(&key).as_ref()) {
-            return Err(Refusal::NameTaken { what: "user" });
-        }
+        let require_free = |latest: Option<&Arc<Record>>| match latest {
+            Some(record) if record.state != State::Free => Err(Refusal::NameTaken { what: "user" }),
+            _ => Ok(()),
+        };
+        // Checked before the expensive hash.
+        self.look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref())).await?;
         let password = self.hash(password).await?;
         let rng = &*self.rng;
         let (id, now_ms) = (UserId::random(rng), self.clock.wall_ms());
         let rule = |latest: Option<&Arc<Record>>| {
-            if taken(latest) {
-                return Err(Refusal::NameTaken { what: "user" });
-            }
+            require_free(latest)?;
             let user = User {
                 id,
                 password: password.clone(),
@@ -360,8 +298,7 @@ impl Broker {
     }
 
     async fn hash(&self, password: &str) -> Answer<String> {
-        let busy = |_| Refusal::Overloaded { why: "too many passwords are being checked" };
-        self.passwords.hash(password).await.map_err(busy)
+        self.passwords.hash(password).await.map_err(|_| HASHERS_BUSY)
     }
 
     fn patched(&self, user: &User, patch: &UserPatch, hash: Option<&str>) -> Answer<User> {

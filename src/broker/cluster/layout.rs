@@ -95,8 +95,8 @@ impl Broker {
     ///
     /// # Errors
     /// `Forbidden`.
-    pub fn layout(&self, by: &Caller) -> Answer<LayoutState> {
-        self.require_admin(by)?;
+    pub async fn layout(&self, by: &Caller) -> Answer<LayoutState> {
+        self.confirm_admin(by).await?;
         let now = self.coordinator.layouts().now();
         let change = now.seats.change.as_ref();
         let layout = (&now.seats, &*now.placement);
@@ -110,7 +110,7 @@ impl Broker {
     /// # Errors
     /// `Forbidden`, `Invalid`, `LayoutChanged`, `WouldLoseData`, `NotEnoughReplicas`.
     pub async fn change_layout(&self, by: &Caller, ordered: Ordered) -> Answer<ChangeState> {
-        self.require_admin(by)?;
+        self.confirm_admin(by).await?;
         let (state, is_new) = self.order_layout(ordered).await?;
         let Ordered { order, accepts_loss, .. } = ordered;
         if is_new {

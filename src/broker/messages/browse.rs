@@ -72,7 +72,7 @@ impl Broker {
         cursor: Option<&str>,
         limit: i32,
     ) -> Answer<Page<BrowsedMessage>> {
-        let reading = self.reading_to_browse(by, source)?;
+        let reading = self.reading(by, source, Right::Browse).await?;
         let limit = page_limit(limit)?;
         let word: &[u8] = state.map_or(b"", |state| word(state).as_bytes());
         let parts: [&[u8]; 4] =
@@ -105,8 +105,7 @@ impl Broker {
         source: Source<'_>,
         id: &str,
     ) -> Answer<BrowsedMessage> {
-        let read = || self.reading_to_browse(by, source);
-        let (reading, id) = self.reading_with(source, id, read).await?;
+        let (reading, id) = self.reading_with(by, source, Right::Browse, id).await?;
         let finding =
             self.operations.find(&reading.stream, reading.reader, id, reading.retention_ms);
         let seen = self.or_refusal(&reading.address, finding.await).await?;
@@ -117,15 +116,16 @@ impl Broker {
     /// of the source, so the homes are asked for the present one [R41].
     async fn reading_with(
         &self,
+        by: &Caller,
         source: Source<'_>,
+        right: Right,
         id: &str,
-        read: impl Fn() -> Answer<Reading> + Send,
     ) -> Answer<(Reading, MessageId)> {
-        let mut reading = read()?;
+        let mut reading = self.reading(by, source, right).await?;
         let mut parsed = MessageId::parse(id, reading.stream.generation);
         if MessageId::is_of_another(id, reading.stream.generation) {
-            self.acquaint_source_anew(source).await?;
-            reading = read()?;
+            self.confirm_all(&source.keys()?).await?;
+            reading = self.reading(by, source, right).await?;
             parsed = MessageId::parse(id, reading.stream.generation);
         }
         parsed.map(|id| (reading, id)).ok_or(Refusal::MessageNotFound)
@@ -137,8 +137,7 @@ impl Broker {
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` for what is no id of its messages, `Overloaded`,
     /// `NotEnoughReplicas`.
     pub async fn delete_message(&self, by: &Caller, source: Source<'_>, id: &str) -> Answer<()> {
-        let read = || self.reading(by, source, Right::Manage);
-        let (reading, parsed) = self.reading_with(source, id, read).await?;
+        let (reading, parsed) = self.reading_with(by, source, Right::Manage, id).await?;
         match self.operations.remove(&reading.stream, reading.reader, parsed).await {
             Settled::Done | Settled::Lost => {}
             Settled::Refused(why) => return Err(self.refusal_of(&reading.address, why).await),
@@ -151,7 +150,7 @@ impl Broker {
             (reading.address.kind(), &reading.address.to_string()),
             &format!("message={id}"),
         );
-        self.after_settling(&reading.address);
+        self.after_settling(reading.stream.generation);
         Ok(())
     }
 
@@ -161,7 +160,7 @@ impl Broker {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn purge(&self, by: &Caller, source: Source<'_>) -> Answer<i64> {
-        let reading = self.reading(by, source, Right::Manage)?;
+        let reading = self.reading(by, source, Right::Manage).await?;
         let purged = self.operations.purge(&reading.stream, reading.reader).await;
         let count = match purged {
             Ok(Some(count)) => count,
@@ -173,7 +172,7 @@ impl Broker {
             (reading.address.kind(), &reading.address.to_string()),
             &format!("messages={count}"),
         );
-        self.after_settling(&reading.address);
+        self.after_settling(reading.stream.generation);
         Ok(whole(count))
     }
 
@@ -182,7 +181,7 @@ impl Broker {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn redrive(&self, by: &Caller, source: Source<'_>, max: i32) -> Answer<Redriven> {
-        let reading = self.reading(by, source, Right::Manage)?;
+        let reading = self.reading(by, source, Right::Manage).await?;
         let max = usize::try_from(max).unwrap_or(0).clamp(1, limits::REDRIVE_BATCH_MAX);
         let redriving = self.operations.redrive(&reading.stream, reading.reader, max);
         let redriven = self.or_refusal(&reading.address, redriving.await).await?;

@@ -12,16 +12,12 @@
 
 use super::receipts::Receipt;
 use super::receive::{ReceiveRequest, ReceivedMessage, clamp};
-use super::sources::{Address, Reading};
 use crate::base::ids::{Generation, RequesterId, SubscriptionId};
 use crate::base::limits;
-use crate::base::names::QueueName;
-use crate::broker::access::connection::ConnectedCaller;
-use crate::broker::objects::name_of;
-use crate::broker::{Action, Answer, Broker, Refusal};
+use crate::broker::{Action, Answer, Broker, Caller, Refusal};
 use crate::crdt::dot::Dot;
 use crate::protocol::op::{self, SettleAction, SettleItem};
-use crate::protocol::record::{Kind, Right, State as Stage};
+use crate::protocol::record::State as Stage;
 use crate::replication::operations::settle::Settled;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -53,9 +49,9 @@ fn key_of(receipt: &Receipt) -> LeaseKey {
 
 /// The consumers of this node by the leases they hold, to inform them of settlements.
 #[derive(Default)]
-pub(in crate::broker) struct Told(Mutex<BTreeMap<LeaseKey, Weak<Shared>>>);
+pub(in crate::broker) struct LeaseHolders(Mutex<BTreeMap<LeaseKey, Weak<Shared>>>);
 
-impl Told {
+impl LeaseHolders {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseKey, Weak<Shared>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -70,7 +66,7 @@ pub struct Handle(Arc<Shared>);
 
 struct Shared {
     broker: Arc<Broker>,
-    standing: ConnectedCaller,
+    by: Caller,
     source: SourceName,
     lease_seconds: Option<i32>,
     window: Window,
@@ -87,13 +83,13 @@ struct State {
     /// Leased in advance and not handed out yet.
     ahead: VecDeque<Ahead>,
     /// Handed out, by lease.
-    unsettled: BTreeMap<LeaseKey, Held>,
+    unsettled: BTreeMap<LeaseKey, PushedLease>,
     ended: Option<End>,
 }
 
 /// A lease of a message that was handed out.
 #[derive(Clone, Copy)]
-struct Held {
+struct PushedLease {
     receipt: Receipt,
     /// Its duration when it began or was last extended, in ms.
     lease_ms: u64,
@@ -122,12 +118,9 @@ impl Broker {
     ///
     /// # Errors
     /// [`Refusal`], when the source is unknown or the caller may not receive from it.
-    pub fn consume(
-        self: &Arc<Self>,
-        standing: ConnectedCaller,
-        terms: ConsumerTerms,
-    ) -> Answer<Consumer> {
+    pub async fn consume(self: &Arc<Self>, by: Caller, terms: ConsumerTerms) -> Answer<Consumer> {
         let ConsumerTerms { source, lease_seconds, window } = terms;
+        self.judge_receiver(&by, source.as_source()).await?;
         let credit = match window {
             Window::Credit(credit) => credit,
             Window::Unsettled(_) => 0,
@@ -135,7 +128,7 @@ impl Broker {
         let (ahead, unsettled) = (VecDeque::new(), BTreeMap::new());
         let shared = Arc::new(Shared {
             broker: self.clone(),
-            standing,
+            by,
             source,
             lease_seconds,
             window,
@@ -143,7 +136,6 @@ impl Broker {
             room: Notify::new(),
             over: CancellationToken::new(),
         });
-        shared.reading()?;
         let watched = Arc::downgrade(&shared);
         self.coordinator.replica().spawn().task(Box::pin(watch(watched)));
         Ok(Consumer(shared))
@@ -182,17 +174,13 @@ impl Broker {
         for _ in 0..GIVE_BACK_TRIES {
             // Rights are not checked: a caller that lost them gives back too. A deleted stream has no
             // leases.
-            let Some((key, record)) = self.catalog.stream_by_generation(generation) else { return };
+            let Some((_, record)) = self.catalog.stream_by_generation(generation) else { return };
             if record.state != Stage::Live {
                 return;
             }
             if let Some(stream) = self.live_stream(&record) {
                 let settled = self.operations.settle(&stream, reader, items.clone(), false).await;
-                if key.kind == Kind::Queue
-                    && let Ok(name) = QueueName::parse(&name_of(&key))
-                {
-                    self.after_settling(&Address::Queue(name));
-                }
+                self.after_settling(generation);
                 let open = |settled: &Settled| match settled {
                     // A deleted reader has no leases either.
                     Settled::Refused(why) => *why != op::ReplicaRefusal::NoReader,
@@ -232,15 +220,6 @@ impl Shared {
         self.broker.clock.boottime_ms()
     }
 
-    /// The source as it is now, if the caller may receive from it.
-    fn reading(&self) -> Answer<Reading> {
-        if !self.broker.stands(&self.standing) {
-            return Err(Refusal::Unauthenticated);
-        }
-        let (by, source) = (&self.standing.by, self.source.as_source());
-        self.broker.reading(by, source, Right::Receive)
-    }
-
     fn finish(&self, end: End) {
         self.lock().ended.get_or_insert(end);
         self.over.cancel();
@@ -273,7 +252,7 @@ impl Shared {
             lease_seconds: self.lease_seconds,
             ..ReceiveRequest::default()
         };
-        let (by, source) = (&self.standing.by, self.source.as_source());
+        let (by, source) = (&self.by, self.source.as_source());
         let bytes_max = limits::CONSUMER_AHEAD_BYTES_MAX;
         let messages = self.broker.receive_within(by, source, request, bytes_max, || {}).await?;
         let now_ms = self.now_ms();
@@ -300,7 +279,9 @@ impl Shared {
             state.credit = state.credit.saturating_sub(1);
             let key = key_of(&receipt);
             self.broker.consumers.lock().insert(key, Arc::downgrade(self));
-            state.unsettled.insert(key, Held { receipt, lease_ms: ends_ms - since_ms, ends_ms });
+            state
+                .unsettled
+                .insert(key, PushedLease { receipt, lease_ms: ends_ms - since_ms, ends_ms });
             metrics::counter!("tertulia_messages_pushed_total").increment(1);
             return Some(message);
         }
@@ -321,29 +302,26 @@ impl Consumer {
             if let Some(end) = shared.ended() {
                 return Err(end);
             }
-            let (by, source) = (&shared.standing.by, shared.source.as_source());
-            let believed = shared.broker.believe(by, Some(source)).await;
-            // No majority can confirm the caller's rights now: nothing is handed out until one does.
-            let is_away = believed.as_ref().is_err_and(is_passing);
-            if !is_away {
-                believed.map_err(End::Refused)?;
-            }
-            let reading = shared.reading().map_err(End::Refused)?;
+            let (by, source) = (&shared.by, shared.source.as_source());
+            let reading = match shared.broker.judge_receiver(by, source).await {
+                // No majority can confirm the caller's rights now: nothing is handed out until one does.
+                Err(refusal) if is_passing(&refusal) => None,
+                judged => Some(judged.map_err(End::Refused)?),
+            };
             // Paused or suspended: what is leased ahead goes back when it is stale.
-            if !reading.is_paused
-                && !is_away
+            if reading.as_ref().is_some_and(|reading| !reading.is_paused)
                 && let Some(message) = shared.deliver()
             {
                 return Ok(message);
             }
-            let lease_seconds = shared.lease_seconds.unwrap_or(reading.lease_seconds);
             let vacancies = shared.vacancies();
             let wait = async {
-                if is_away {
+                let Some(reading) = &reading else {
                     tokio::time::sleep(pause).await;
                     pause = (pause * 2).min(PAUSE_MAX);
                     return Ok(());
-                }
+                };
+                let lease_seconds = shared.lease_seconds.unwrap_or(reading.lease_seconds);
                 if vacancies == 0 {
                     tokio::pin!(room);
                     while tokio::time::timeout(glance, &mut room).await.is_err() {

@@ -29,10 +29,10 @@ impl World {
             .unwrap();
     }
 
-    fn consume(&self, by: &Caller, window: Window) -> Consumer {
+    async fn consume(&self, by: &Caller, window: Window) -> Consumer {
         let source = SourceName::Queue("q".into());
         let terms = ConsumerTerms { source, lease_seconds: Some(60), window };
-        self.broker.consume(self.broker.standing(by.clone()), terms).unwrap()
+        self.broker.consume(by.clone(), terms).await.unwrap()
     }
 
     async fn settle(&self, message: &ReceivedMessage, action: Action) {
@@ -71,7 +71,7 @@ async fn waits(consumer: &mut Consumer) -> bool {
 async fn credit_is_spent_by_messages_and_added_by_the_caller() {
     let world = world().await;
     world.send(5).await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(2));
+    let mut consumer = world.consume(&world.ana, Window::Credit(2)).await;
     let first = next(&mut consumer).await.unwrap();
     next(&mut consumer).await.unwrap();
     world.settle(&first, Action::Ack).await;
@@ -87,7 +87,7 @@ async fn credit_is_spent_by_messages_and_added_by_the_caller() {
 async fn a_full_window_opens_when_a_message_is_settled_or_its_lease_is_over() {
     let world = world().await;
     world.send(4).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(2));
+    let mut consumer = world.consume(&world.ana, Window::Unsettled(2)).await;
     let first = next(&mut consumer).await.unwrap();
     let second = next(&mut consumer).await.unwrap();
     assert!(waits(&mut consumer).await, "two are unsettled");
@@ -106,7 +106,7 @@ async fn a_full_window_opens_when_a_message_is_settled_or_its_lease_is_over() {
 async fn what_is_settled_through_another_node_makes_room_at_once() {
     let world = world().await;
     world.send(2).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(1));
+    let mut consumer = world.consume(&world.ana, Window::Unsettled(1)).await;
     let first = next(&mut consumer).await.unwrap();
     assert!(waits(&mut consumer).await);
     world.settle_elsewhere(&first, SettleAction::Ack).await;
@@ -117,7 +117,7 @@ async fn what_is_settled_through_another_node_makes_room_at_once() {
 async fn what_was_extended_through_another_node_is_given_back_at_the_end() {
     let world = world().await;
     world.send(1).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(1));
+    let mut consumer = world.consume(&world.ana, Window::Unsettled(1)).await;
     let first = next(&mut consumer).await.unwrap();
     world.settle_elsewhere(&first, SettleAction::Extend { duration_ms: 600_000 }).await;
     world.clock.advance_ms(70_000);
@@ -131,7 +131,7 @@ async fn an_end_gives_back_what_is_unsettled() {
     let world = world().await;
     world.send(3).await;
     for (farewell, failures) in [(Farewell::HandedBack, 0), (Farewell::Failed, 1)] {
-        let mut consumer = world.consume(&world.ana, Window::Credit(3));
+        let mut consumer = world.consume(&world.ana, Window::Credit(3)).await;
         let seen = next(&mut consumer).await.unwrap();
         consumer.end(farewell).await;
         let back = world.receive(10).await;
@@ -151,7 +151,7 @@ async fn an_end_gives_back_what_is_unsettled() {
 async fn a_dropped_consumer_failed() {
     let world = world().await;
     world.send(1).await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(1));
+    let mut consumer = world.consume(&world.ana, Window::Credit(1)).await;
     next(&mut consumer).await.unwrap();
     drop(consumer);
     assert_eq!(world.receive(1).await[0].failure_count, 1);
@@ -161,7 +161,7 @@ async fn a_dropped_consumer_failed() {
 async fn what_is_leased_ahead_and_not_fetched_goes_to_others() {
     let world = world().await;
     world.send(3).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(3));
+    let mut consumer = world.consume(&world.ana, Window::Unsettled(3)).await;
     next(&mut consumer).await.unwrap();
     world.clock.advance_ms(limits::CONSUMER_AHEAD_MS_MAX);
     let others = world.receive(10).await;
@@ -174,7 +174,7 @@ async fn what_is_leased_ahead_and_not_fetched_goes_to_others() {
 async fn a_message_that_was_not_sent_is_taken_back() {
     let world = world().await;
     world.send(1).await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(1));
+    let mut consumer = world.consume(&world.ana, Window::Credit(1)).await;
     let message = next(&mut consumer).await.unwrap();
     consumer.take_back(&message);
     let again = world.receive(1).await;
@@ -188,7 +188,7 @@ async fn r45_rights_are_checked_at_each_delivery() {
     let grant = BTreeSet::from([Right::Receive]);
     world.broker.put_grant(&world.ana, "q", "eva", grant).await.unwrap();
     world.send(3).await;
-    let mut consumer = world.consume(&eva, Window::Credit(3));
+    let mut consumer = world.consume(&eva, Window::Credit(3)).await;
     next(&mut consumer).await.unwrap();
     world.broker.delete_grant(&world.ana, "q", "eva").await.unwrap();
     let forbidden = End::Refused(Refusal::Forbidden { needs: "receive" });
@@ -202,7 +202,7 @@ async fn r45_rights_are_checked_at_each_delivery() {
 async fn r45_a_session_that_ends_ends_its_consumers_while_they_wait() {
     let world = world().await;
     let session = log_in(&world.broker, "ana").await;
-    let mut consumer = world.consume(&session, Window::Credit(3));
+    let mut consumer = world.consume(&session, Window::Credit(3)).await;
     assert!(waits(&mut consumer).await);
     world.broker.log_out_current(&session).await.unwrap();
     let unauthenticated = End::Refused(Refusal::Unauthenticated);
@@ -212,21 +212,20 @@ async fn r45_a_session_that_ends_ends_its_consumers_while_they_wait() {
 #[tokio::test]
 async fn a_new_password_ends_what_the_old_one_opened() {
     let world = world().await;
-    let standing = world.broker.standing(world.ana.clone());
-    assert!(world.broker.stands(&standing));
+    assert!(world.broker.is_current(&world.ana));
     let patch = crate::broker::UserPatch {
         password: Some("another horse".into()),
         current_password: Some(crate::broker::testing::PASSWORD.into()),
         ..Default::default()
     };
     world.broker.update_user(&world.ana, "ana", patch, None).await.unwrap();
-    assert!(!world.broker.stands(&standing));
+    assert!(!world.broker.is_current(&world.ana));
 }
 
 #[tokio::test]
 async fn a_stop_ends_it() {
     let world = world().await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(3));
+    let mut consumer = world.consume(&world.ana, Window::Credit(3)).await;
     assert!(waits(&mut consumer).await);
     world.broker.stopping.cancel();
     assert_eq!(next(&mut consumer).await.unwrap_err(), End::Stopping);
@@ -245,10 +244,10 @@ async fn a_subscription_is_consumed_and_given_back_and_paused() {
     let source = SourceName::Subscription { topic: "t".into(), name: "s".into() };
     let window = Window::Credit(2);
     let terms = ConsumerTerms { source: source.clone(), lease_seconds: Some(60), window };
-    let mut consumer = broker.consume(broker.standing(ana.clone()), terms).unwrap();
+    let mut consumer = broker.consume(ana.clone(), terms).await.unwrap();
     let first = next(&mut consumer).await.unwrap();
     let receipt = first.receipt.unwrap();
-    assert_eq!(broker.source_of_receipt(&receipt), Ok(source.clone()));
+    assert_eq!(broker.source_of_receipt(&receipt).await, Ok(source.clone()));
     broker.update_subscription(&ana, "t", "s", &change(true), None).await.unwrap();
     assert!(waits(&mut consumer).await, "what is leased ahead stays here");
     broker.update_subscription(&ana, "t", "s", &change(false), None).await.unwrap();

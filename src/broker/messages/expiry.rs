@@ -3,7 +3,7 @@
 
 use crate::base::ids::{Generation, SubscriptionId};
 use crate::broker::{Answer, Broker, Refusal};
-use crate::protocol::record::{Kind, Record, RecordKey, State, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, Value};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::settings;
 use crate::telemetry::roster::Worker;
@@ -79,18 +79,6 @@ impl Broker {
             streams(&waiting).remove(&generation);
             left_over.note(generation);
         }));
-    }
-
-    pub(in crate::broker) fn live_stream(&self, record: &Record) -> Option<StreamRef> {
-        if record.state != State::Live {
-            return None;
-        }
-        let stream = match &record.value {
-            Value::Queue(queue) => self.stream_of(record, queue),
-            Value::Topic(topic) => self.stream_of(record, topic),
-            _ => return None,
-        };
-        stream.ok()
     }
 
     /// Does the upkeep that is left to do in a stream; none if it is gone. Returns whether something could

@@ -5,8 +5,9 @@ use super::consumers::SourceName;
 use super::sources::{Address, Reading};
 use crate::base::encode::encode;
 use crate::base::ids::{Generation, RequesterId, SubscriptionId};
+use crate::base::limits::REGISTER_TIME;
 use crate::broker::objects::name_of;
-use crate::broker::{Answer, Broker, Refusal};
+use crate::broker::{Answer, Broker, Outcome, Refusal};
 use crate::protocol::op::{SettleAction, SettleItem};
 use crate::protocol::stream::Place;
 use crate::replication::operations::receive::Lease;
@@ -69,9 +70,21 @@ impl Broker {
     /// Where the message of a receipt comes from.
     ///
     /// # Errors
-    /// `ReceiptInvalid` for what is no receipt, `QueueNotFound`, `SubscriptionNotFound`.
-    pub fn source_of_receipt(&self, receipt: &str) -> Answer<SourceName> {
+    /// `ReceiptInvalid` for a text that is no receipt, `QueueNotFound`, `SubscriptionNotFound`,
+    /// `NotEnoughReplicas`.
+    pub async fn source_of_receipt(&self, receipt: &str) -> Answer<SourceName> {
         let receipt = self.open_receipt(receipt).ok_or(Refusal::ReceiptInvalid)?;
+        if let Ok(source) = self.known_source(&receipt) {
+            return Ok(source);
+        }
+        // A receipt has no name to ask the homes by: this node waits for the news of all members [R41].
+        if !self.registers.hears_within(REGISTER_TIME).await {
+            return Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored });
+        }
+        self.known_source(&receipt)
+    }
+
+    fn known_source(&self, receipt: &Receipt) -> Answer<SourceName> {
         if receipt.reader == SubscriptionId::QUEUE {
             let found = self.catalog.stream_by_generation(receipt.generation);
             let (key, _) = found.ok_or(Refusal::QueueNotFound)?;

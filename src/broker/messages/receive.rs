@@ -1,14 +1,12 @@
-//! Receiving: try to lease messages, wait for a notification, try again. Rights are checked at every try
-//! [R45].
+//! Receiving: try to lease messages, wait for a notification, try again. The caller is judged before each
+//! try, and once more before it gets messages [R45].
 
 use super::sources::{Reading, Source};
 use crate::base::ids::RequesterId;
 use crate::base::limits;
-use crate::broker::access::rights::right_name;
 use crate::broker::{Answer, Broker, Caller, Outcome, Refusal};
 use crate::message::envelope::Content;
 use crate::protocol::op::SettleAction;
-use crate::protocol::record::Right;
 use crate::protocol::stream::MessageId;
 use crate::replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
 use crate::replication::replica::stream_cell::Side;
@@ -91,7 +89,7 @@ impl Broker {
         let ends = Instant::now() + wait;
         let deadline = tokio::time::sleep_until(ends);
         tokio::pin!(deadline);
-        let reading = self.reading(by, source, Right::Receive)?;
+        let reading = self.judge_receiver(by, source).await?;
         if request.auto_ack && request.key.is_some() {
             // Messages that are settled already cannot be handed out again.
             let message = "not with auto_ack: nothing stays leased under the key";
@@ -101,15 +99,17 @@ impl Broker {
         let mut heard = (reading.stream.generation, reading.reader);
         let listen = self.operations.listen(&reading.stream, reading.reader, side).await;
         let mut listening = self.or_refusal(&reading.address, listen).await?;
+        // A pause may end before the receiver listens, so a paused source is read again.
+        let mut judged =
+            (!reading.is_paused).then(|| Reading { stream: reading.stream.anew(), ..reading });
         loop {
             let mut news = Box::pin(listening.bell().notified());
             // From here on no notification is missed.
             news.as_mut().enable();
-            self.believe(by, Some(source)).await?;
-            if !self.is_current(by) {
-                return Err(Refusal::Unauthenticated);
-            }
-            let reading = self.reading_still(by, source).await?;
+            let reading = match judged.take() {
+                Some(reading) => reading,
+                None => self.judge_receiver(by, source).await?,
+            };
             let is_other = (reading.stream.generation, reading.reader) != heard;
             if is_other || listening.is_deaf(&reading.stream) {
                 // The source was created anew, or its replicas changed: it notifies receivers elsewhere.
@@ -153,7 +153,7 @@ impl Broker {
         let seconds = request.lease_seconds.unwrap_or(reading.lease_seconds);
         // A caller that lost its right gets nothing, not even messages that it has under lease. A paused
         // source still answers repeated requests and hands out dead messages.
-        let is_barred = self.is_barred(by, reading);
+        let is_barred = self.require_visible(by, reading).is_err();
         let key = request.key.as_deref().filter(|_| !is_barred);
         let is_closed = is_barred || (reading.is_paused && !request.from_dead);
         let max = if is_closed { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
@@ -181,28 +181,6 @@ impl Broker {
         })
     }
 
-    /// Checks rights again: the replicas may have taken their time since the look began [R45].
-    async fn still_may(&self, by: &Caller, source: Source<'_>) -> Answer<()> {
-        if !self.is_current(by) {
-            return Err(Refusal::Unauthenticated);
-        }
-        let reading = self.reading_still(by, source).await?;
-        match self.is_barred(by, &reading) {
-            true => Err(Refusal::Forbidden { needs: right_name(Right::Subscribe) }),
-            false => Ok(()),
-        }
-    }
-
-    /// The reader as it is now. If it seems to be gone, its homes are asked first: it may have been created
-    /// anew without this node knowing yet [R41].
-    async fn reading_still(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
-        if let Ok(reading) = self.reading(by, source, Right::Receive) {
-            return Ok(reading);
-        }
-        self.acquaint_source(by, source).await?;
-        self.reading(by, source, Right::Receive)
-    }
-
     async fn hand_out(
         &self,
         by: &Caller,
@@ -211,8 +189,14 @@ impl Broker {
         mut granted: Granted,
         auto_ack: bool,
     ) -> Answer<Vec<ReceivedMessage>> {
-        self.believe(by, Some(source)).await?;
-        self.still_may(by, source).await?;
+        // The replicas may have taken their time since the caller was judged [R45].
+        self.require_visible(by, &self.judge_receiver(by, source).await?)?;
+        granted.keep_running();
+        if granted.deliveries.is_empty() {
+            return Err(Refusal::Overloaded {
+                why: "the leases ran out before they were handed out",
+            });
+        }
         if auto_ack {
             let ack = |d: &Delivery| d.lease.item(SettleAction::Ack);
             let items = granted.deliveries.iter().map(ack).collect();
@@ -223,10 +207,12 @@ impl Broker {
             if granted.deliveries.is_empty() {
                 return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
-            self.after_settling(&reading.address);
+            let allowed =
+                self.recheck_receiver(by, source).and_then(|it| self.require_visible(by, &it));
+            self.after_settling(reading.stream.generation);
             // A caller that lost its right meanwhile gets nothing. The messages are settled all the same,
             // so a plain refusal would be wrong: it says that nothing happened.
-            if self.still_may(by, source).await.is_err() {
+            if allowed.is_err() {
                 return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
         }
@@ -281,11 +267,13 @@ pub(in crate::broker) fn clamp(n: u64) -> i32 {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::broker::testing::{broker, user};
+    use crate::broker::testing::{broker, broker_and_clock, user};
     use crate::broker::{
-        Action, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, Settlement, Verdict,
+        Action, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, Settlement, UserPatch,
+        Verdict,
     };
     use crate::message::envelope::Body;
+    use crate::protocol::record::Right;
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
@@ -372,7 +360,7 @@ mod tests {
         let q = Source::Queue("q");
         for auto_ack in [false, true] {
             send(&broker, &ana, "secret").await;
-            let reading = broker.reading(&eva, q, Right::Receive).unwrap();
+            let reading = broker.reading(&eva, q, Right::Receive).await.unwrap();
             let granted = broker.look(&eva, &reading, &wait(), 1 << 20).await.unwrap();
             assert_eq!(granted.deliveries.len(), 1);
             broker.delete_grant(&ana, "q", "eva").await.unwrap();
@@ -382,6 +370,31 @@ mod tests {
             assert_eq!((next.len(), next[0].receive_count), (1, 1), "nobody had it before");
             broker.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn r45_a_new_password_ends_a_wait_that_began_with_the_old_one() {
+        let broker = broker();
+        let (root, eva) = (user(&broker, "root").await, user(&broker, "eva").await);
+        broker.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
+        let receiving = waiting(&broker, &eva).await;
+        let patch = UserPatch { password: Some("another horse".into()), ..UserPatch::default() };
+        broker.update_user(&root, "eva", patch, None).await.unwrap();
+        send(&broker, &root, "secret").await;
+        assert_eq!(soon(receiving).await.unwrap_err(), Refusal::Unauthenticated);
+    }
+
+    #[tokio::test]
+    async fn r20_a_lease_that_ran_out_while_the_caller_was_judged_is_not_handed_out() {
+        let (broker, clock) = broker_and_clock();
+        let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
+        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        send(&broker, &ana, "late").await;
+        let reading = broker.reading(&ana, q, Right::Receive).await.unwrap();
+        let granted = broker.look(&ana, &reading, &wait(), 1 << 20).await.unwrap();
+        clock.advance_ms(granted.deliveries[0].lease.duration_ms + 1);
+        let handed = broker.hand_out(&ana, q, &reading, granted, false).await;
+        assert!(matches!(handed, Err(Refusal::Overloaded { .. })), "{handed:?}");
     }
 
     #[tokio::test]

@@ -2,18 +2,13 @@
 
 use crate::base::ids::Generation;
 use crate::base::limits;
+use crate::broker::access::rights::queue_name;
 use crate::broker::{Address, Answer, Broker, Caller, Fault, Refusal};
 use crate::crdt::dot::{Dot, SendKey};
 use crate::message::envelope::{Body, Content};
 use crate::protocol::op;
-use crate::protocol::record::{Ending, Queue, Right};
+use crate::protocol::record::{Ending, Queue, Record, Right};
 use crate::replication::operations::send::{Outgoing, Sender, Stored};
-use std::collections::BTreeMap;
-
-/// The content type of text that names none.
-pub const TEXT: &str = "text/plain;charset=utf-8";
-/// The content type of bytes that name none.
-pub const BYTES: &str = "application/octet-stream";
 
 const UNKNOWN: &str =
     "no majority confirmed in time: the message may or may not be delivered, once";
@@ -21,16 +16,8 @@ const UNKNOWN: &str =
 /// A message on its way in.
 #[derive(Clone, Debug)]
 pub struct OutgoingMessage {
-    /// What it says.
-    pub body: Body,
-    /// Its media type; text and bytes have a default each.
-    pub content_type: Option<String>,
-    /// Named values beside the body.
-    pub attributes: BTreeMap<String, String>,
-    /// Words that the filters of subscriptions match.
-    pub routing_key: Option<String>,
-    /// Messages of one group go out one at a time, where the queue says so.
-    pub group: Option<String>,
+    /// What is stored and delivered.
+    pub content: Content,
     /// The sender's own name for it: a message that is sent again under this name is stored once.
     pub dedup_id: Option<String>,
     /// When it is due.
@@ -55,16 +42,7 @@ impl OutgoingMessage {
     /// A message that is a body and nothing else.
     #[must_use]
     pub fn of(body: Body) -> Self {
-        Self {
-            body,
-            content_type: None,
-            attributes: BTreeMap::new(),
-            routing_key: None,
-            group: None,
-            dedup_id: None,
-            due: Due::Default,
-            ttl_seconds: None,
-        }
+        Self { content: Content::of(body), dedup_id: None, due: Due::Default, ttl_seconds: None }
     }
 }
 
@@ -143,12 +121,13 @@ impl Broker {
         durability: Durability,
         key: Option<&str>,
     ) -> Answer<Vec<SendResult>> {
-        let (name, record) = self.queue_for(by, queue, Right::Send)?;
+        let admit = |_: &Record, queue: &Queue| {
+            self.require(by, queue, Right::Send)?;
+            if queue.ending == Ending::Drain { Err(Refusal::Draining) } else { Ok(()) }
+        };
+        let (_, record) = self.object_named(queue, admit).await?;
         let value = record.queue().ok_or(Refusal::QueueNotFound)?;
-        if value.ending == Ending::Drain {
-            return Err(Refusal::Draining);
-        }
-        let intake = Intake::of_queue(name, record.generation, value);
+        let intake = Intake::of_queue(queue_name(queue)?, record.generation, value);
         let stream = self.stream_of(&record, value)?;
         let (fits, verdicts) = self.take_in(by, &intake, messages, key)?;
         let stored = if fits.is_empty() {
@@ -220,24 +199,12 @@ impl Broker {
             (None, Some(key)) => Some(SendKey::Item(key, index)),
             (None, None) => None,
         };
-        let default = match &message.body {
-            Body::Text(_) => TEXT,
-            Body::Binary(_) => BYTES,
-        };
         Outgoing {
             named: send_key.map(|key| Dot::keyed(intake.generation, by.user, key)),
             delay_ms,
             ttl_ms,
             times_given: postcard::to_stdvec(&(given, ttl_ms)).expect("numbers always encode"),
-            content: Content {
-                body: message.body,
-                content_type: message.content_type.unwrap_or_else(|| default.to_owned()),
-                attributes: message.attributes,
-                routing_key: message.routing_key,
-                group: message.group,
-                topic: None,
-                died: None,
-            },
+            content: message.content,
         }
     }
 

@@ -90,14 +90,14 @@ impl Broker {
         source: Source<'_>,
         settlements: Vec<Settlement>,
     ) -> Answer<Vec<Verdict>> {
-        let mut reading = self.reading(by, source, Right::Receive)?;
+        let mut reading = self.reading(by, source, Right::Receive).await?;
         check_batch(&settlements)?;
         let mut opened = self.judge_receipts(&reading, &settlements);
         let is_stale = |it: &Result<Receipt, Verdict>| matches!(it, Err(Verdict::Lost));
         if opened.iter().any(is_stale) {
-            match self.acquaint_source_anew(source).await {
+            match self.confirm_all(&source.keys()?).await {
                 Ok(()) => {
-                    reading = self.reading(by, source, Right::Receive)?;
+                    reading = self.reading(by, source, Right::Receive).await?;
                     opened = self.judge_receipts(&reading, &settlements);
                 }
                 // Without the homes these stay unknown. The other receipts are settled all the same.
@@ -128,7 +128,7 @@ impl Broker {
                 settled[i] = Some(outcome);
             }
         }
-        self.after_settling(&reading.address);
+        self.after_settling(reading.stream.generation);
         let is_sealed = settled.contains(&Some(Settled::Refused(op::ReplicaRefusal::Sealed)));
         let refusal_of = self.refusals_of(&reading.address, is_sealed).await;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(began_ms);

@@ -2,11 +2,13 @@
 
 use crate::base::ids::SubscriptionId;
 use crate::base::names::{QueueName, TopicName};
-use crate::broker::access::rights::right_name;
+use crate::broker::access::rights::{queue_name, right_name};
+use crate::broker::object::Object as _;
+use crate::broker::objects::subscriptions::subscription_keys;
 use crate::broker::{Answer, Broker, Caller, Refusal};
 use crate::message::envelope::{Died, Reason};
 use crate::protocol::lease::Death;
-use crate::protocol::record::{Phase, Right};
+use crate::protocol::record::{Phase, Queue, RecordKey, Right};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::settings;
 
@@ -22,6 +24,16 @@ pub enum Source<'a> {
         /// Its name there.
         name: &'a str,
     },
+}
+
+impl Source<'_> {
+    /// The keys of the records that describe it.
+    pub(super) fn keys(self) -> Answer<Vec<RecordKey>> {
+        match self {
+            Self::Queue(name) => Ok(vec![Queue::key(name)?]),
+            Self::Subscription { topic, name } => subscription_keys(topic, name).map(Vec::from),
+        }
+    }
 }
 
 /// What a request was addressed to, by its parsed name.
@@ -89,42 +101,58 @@ impl Reading {
 }
 
 impl Broker {
-    /// The reader that a client names, if the caller has the right.
+    /// The reader that a client names, if the caller has the right. Browsing is refused to a creator that lost
+    /// the right to subscribe.
     ///
     /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`.
-    pub(crate) fn reading(&self, by: &Caller, source: Source<'_>, right: Right) -> Answer<Reading> {
-        match source {
-            Source::Queue(name) => self.reading_queue(by, name, right),
-            Source::Subscription { topic, name } => self.reading_subscription(by, topic, name),
-        }
-    }
-
-    /// The reader for browsing messages. Refused to a creator that lost the right to subscribe.
-    ///
-    /// # Errors
-    /// As [`Self::reading`].
-    pub(in crate::broker) fn reading_to_browse(
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
+    pub(crate) async fn reading(
         &self,
         by: &Caller,
         source: Source<'_>,
+        right: Right,
     ) -> Answer<Reading> {
-        let reading = self.reading(by, source, Right::Browse)?;
-        match self.is_barred(by, &reading) {
-            true => Err(Refusal::Forbidden { needs: right_name(Right::Subscribe) }),
-            false => Ok(reading),
-        }
+        self.look_up(&source.keys()?, || self.known_reading(by, source, right)).await
     }
 
-    /// Whether the messages are hidden from the caller, as the creator lost the right to subscribe.
+    /// The reader for a receive, if the caller's credential and right still hold [R45].
+    pub(super) async fn judge_receiver(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
+        self.revalidate(by).await?;
+        self.reading(by, source, Right::Receive).await
+    }
+
+    /// [`Self::judge_receiver`] by this node's copies alone, for a caller that has passed it before: a refusal
+    /// then comes from a later record, and needs no confirmation.
+    pub(super) fn recheck_receiver(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
+        if !self.is_current(by) {
+            return Err(Refusal::Unauthenticated);
+        }
+        self.known_reading(by, source, Right::Receive)
+    }
+
+    fn known_reading(&self, by: &Caller, source: Source<'_>, right: Right) -> Answer<Reading> {
+        let reading = match source {
+            Source::Queue(name) => self.reading_queue(by, name, right)?,
+            Source::Subscription { topic, name } => self.reading_subscription(by, topic, name)?,
+        };
+        if right == Right::Browse {
+            self.require_visible(by, &reading)?;
+        }
+        Ok(reading)
+    }
+
+    /// Refuses when the messages are hidden from the caller, as the creator lost the right to subscribe.
     /// Administrators see them.
-    pub(in crate::broker) fn is_barred(&self, by: &Caller, reading: &Reading) -> bool {
-        reading.is_suspended && !self.is_admin(by)
+    pub(super) fn require_visible(&self, by: &Caller, reading: &Reading) -> Answer<()> {
+        match reading.is_suspended && !self.is_admin(by) {
+            true => Err(Refusal::Forbidden { needs: right_name(Right::Subscribe) }),
+            false => Ok(()),
+        }
     }
 
     /// Subscriptions have no grants: the caller must be the creator or an administrator.
     fn reading_subscription(&self, by: &Caller, topic: &str, name: &str) -> Answer<Reading> {
-        let found = self.subscription_named(topic, name)?;
+        let found = self.known_subscription(&subscription_keys(topic, name)?)?;
         let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
         self.require_creator_of(by, subscription)?;
         if subscription.deliver_to.is_some() {
@@ -150,8 +178,10 @@ impl Broker {
     }
 
     fn reading_queue(&self, by: &Caller, name: &str, right: Right) -> Answer<Reading> {
-        let (name, record) = self.queue_for(by, name, right)?;
+        let name = queue_name(name)?;
+        let record = self.catalog.queue(&name).ok_or(Refusal::QueueNotFound)?;
         let queue = record.queue().ok_or(Refusal::QueueNotFound)?;
+        self.require(by, queue, right)?;
         Ok(Reading {
             stream: self.stream_of(&record, queue)?,
             address: Address::Queue(name),

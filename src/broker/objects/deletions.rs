@@ -7,8 +7,7 @@
 //! topic, target queue or creator is gone.
 
 use super::{Object, name_of};
-use crate::base::ids::Generation;
-use crate::base::names::QueueName;
+use crate::base::ids::{Generation, UserId};
 use crate::base::seams::blocking;
 use crate::broker::{Answer, Broker, Caller, Outcome, Refusal, check_if_match};
 use crate::metadata::{ChangeError, Draft};
@@ -69,11 +68,13 @@ impl Broker {
         messages: Messages,
         if_match: Option<&str>,
     ) -> Answer<Deleted> {
+        let admit = |record: &Record, object: &T| {
+            self.require_owner(by, object)?;
+            check_if_match(if_match, record)
+        };
         for _ in 0..TRIES_MAX {
-            let (key, record) = self.object_named::<T>(name)?;
+            let (key, record) = self.object_named(name, admit).await?;
             let object = T::of(&record.value).ok_or(T::NOT_FOUND)?.clone();
-            self.require_owner(by, &object)?;
-            check_if_match(if_match, &record)?;
             match self.delete_version(&key, &record, object, messages).await {
                 // Another request changed the record meanwhile: try again, unless the caller named a
                 // version.
@@ -136,9 +137,36 @@ impl Broker {
         Err(CONTENDED)
     }
 
-    /// Deletes a queue whose owner is deleted.
-    pub(crate) async fn delete_owned_queue(&self, name: &QueueName, record: &Record) -> Answer<()> {
-        self.delete_owned::<Queue>(&RecordKey::new(Kind::Queue, name.as_str()), record).await
+    /// Decides the deletions of a user's objects that go only if they are empty. Such an object may come back,
+    /// and must not be without an owner then.
+    pub(super) async fn decide_deletions_of(&self, user: UserId) -> Answer<()> {
+        for (key, record) in self.catalog.sealed() {
+            let (owner, ending) = match &record.value {
+                Value::Queue(queue) => (queue.owner, queue.ending),
+                Value::Topic(topic) => (topic.owner, topic.ending),
+                _ => continue,
+            };
+            if owner == user && ending == Ending::IfEmpty {
+                self.finish_deletion(&key).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the deletion of a sealed record, or takes it back if the object is not empty.
+    async fn finish_deletion(&self, key: &RecordKey) -> Answer<()> {
+        // While this node was away, another may have found a message and lifted the seal: then no
+        // subscription may be ended.
+        self.confirm(key).await?;
+        let record = self.catalog.get(key).filter(|record| record.state == State::Sealed);
+        let Some(record) = record else { return Ok(()) };
+        let completed = match key.kind {
+            Kind::Queue => self.complete::<Queue>(key, &record).await,
+            Kind::Topic => self.complete::<Topic>(key, &record).await,
+            Kind::Subscription => self.stop_reading(key, &record).await,
+            _ => Ok(()),
+        };
+        if completed == Err(Refusal::NotEmpty) { Ok(()) } else { completed }
     }
 
     /// Step one: the record is sealed and says how the object ends. The other steps follow.
@@ -301,15 +329,10 @@ impl Broker {
     }
 
     /// After a settle: wakes the worker if a draining queue seems to be empty.
-    pub(in crate::broker) fn after_settling(&self, address: &crate::broker::Address) {
-        let crate::broker::Address::Queue(name) = address else { return };
-        let draining = self.catalog.queue(name).is_some_and(
-            |record| matches!(&record.value, Value::Queue(q) if q.ending == Ending::Drain),
-        );
-        let count = |record: &Arc<Record>| {
-            self.coordinator.replica().count_loaded(record.generation) == Some(0)
-        };
-        if draining && self.catalog.queue(name).as_ref().is_some_and(count) {
+    pub(in crate::broker) fn after_settling(&self, stream: Generation) {
+        let Some((_, record)) = self.catalog.stream_by_generation(stream) else { return };
+        let drains = record.queue().is_some_and(|queue| queue.ending == Ending::Drain);
+        if drains && self.coordinator.replica().count_loaded(stream) == Some(0) {
             self.deletions.notify_one();
         }
     }
@@ -336,23 +359,7 @@ impl Broker {
     pub(in crate::broker) async fn finish_deletions(&self) -> Option<String> {
         let mut obstacle = None;
         for (key, _) in self.catalog.sealed() {
-            // While this node was away, another may have found a message and lifted the seal: then no
-            // subscription may be ended.
-            if let Err(refusal) = self.confirm(&key).await {
-                obstacle = Some(refusal.to_string());
-                continue;
-            }
-            let record = self.catalog.get(&key).filter(|record| record.state == State::Sealed);
-            let Some(record) = record else { continue };
-            let completed = match key.kind {
-                Kind::Queue => self.complete::<Queue>(&key, &record).await,
-                Kind::Topic => self.complete::<Topic>(&key, &record).await,
-                Kind::Subscription => self.stop_reading(&key, &record).await,
-                _ => Ok(()),
-            };
-            if let Err(refusal) = completed
-                && !matches!(refusal, Refusal::NotEmpty)
-            {
+            if let Err(refusal) = self.finish_deletion(&key).await {
                 tracing::warn!(kind = ?key.kind, name = name_of(&key), ?refusal, "a deletion has to wait");
                 obstacle = Some(refusal.to_string());
             }

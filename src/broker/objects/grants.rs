@@ -5,10 +5,10 @@ use super::{Object, live, name_of};
 use crate::base::limits::GRANTS_PER_OBJECT_MAX;
 use crate::broker::access::rights::{right_name, right_words};
 use crate::broker::access::users::user_in_path;
-use crate::broker::changes::Step;
 use crate::broker::cursors::{List, page_limit};
-use crate::broker::{Answer, Broker, Caller, Page, Refusal, refusal_of_change};
-use crate::protocol::record::{Grant, Grantee, Queue, Record, Right, Topic};
+use crate::broker::records::Step;
+use crate::broker::{Answer, Broker, Caller, Page, Refusal};
+use crate::protocol::record::{Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl Broker {
         cursor: Option<&str>,
         limit: i32,
     ) -> Answer<Page<Grant>> {
-        self.list_grants_on::<Queue>(by, queue, cursor, limit)
+        self.list_grants_on::<Queue>(by, queue, cursor, limit).await
     }
 
     /// The grants on a topic, in the order of the grantees' names, for its owner.
@@ -41,7 +41,7 @@ impl Broker {
         cursor: Option<&str>,
         limit: i32,
     ) -> Answer<Page<Grant>> {
-        self.list_grants_on::<Topic>(by, topic, cursor, limit)
+        self.list_grants_on::<Topic>(by, topic, cursor, limit).await
     }
 
     /// Gives a user (or `*`, everyone) exactly these rights on a queue. Replaces an earlier grant.
@@ -89,7 +89,7 @@ impl Broker {
         self.delete_grant_on::<Topic>(by, topic, username).await
     }
 
-    fn list_grants_on<T: Object>(
+    async fn list_grants_on<T: Object>(
         &self,
         by: &Caller,
         name: &str,
@@ -97,9 +97,9 @@ impl Broker {
         limit: i32,
     ) -> Answer<Page<Grant>> {
         let limit = page_limit(limit)?;
-        let (_, record) = self.object_named::<T>(name)?;
+        let admit = |_: &Record, object: &T| self.require_owner(by, object);
+        let (_, record) = self.object_named(name, admit).await?;
         let (_, object) = live::<T>(Some(&record))?;
-        self.require_owner(by, object)?;
         let parts: [&[u8]; 2] = [b"grants", &record.generation.0];
         let list = List::new(&parts);
         let after = list.after(&self.keys, cursor)?;
@@ -141,7 +141,7 @@ impl Broker {
             }
             Ok(Step::Write(self.changed(latest, next)))
         };
-        self.alter(&key, rule).await?;
+        self.alter_with(&key, grantee_key(&grant.grantee_name).as_slice(), rule).await?;
         let detail = format!("user={} rights={words}", grant.grantee_name);
         by.note("grant", (T::WORD, &name_of(&key)), &detail);
         Ok(grant)
@@ -155,9 +155,6 @@ impl Broker {
     ) -> Answer<()> {
         let key = T::key(name)?;
         let username = grantee_name(by, username)?;
-        // Another node may have made a grant that this node does not know yet.
-        let confirmed = self.registers.confirm(&key).await;
-        confirmed.map_err(|error| refusal_of_change(&error))?;
         let mut was_there = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = live::<T>(latest)?;
@@ -172,7 +169,7 @@ impl Broker {
             was_there = true;
             Ok(Step::Write(self.changed(latest, next)))
         };
-        self.alter(&key, rule).await?;
+        self.alter_with(&key, grantee_key(&username).as_slice(), rule).await?;
         if !was_there {
             // Another request may have deleted the grant just now, and other nodes may still accept it
             // [R42].
@@ -231,6 +228,11 @@ fn granted(
     Ok(set)
 }
 
+/// The key of a grantee's record; everyone has none.
+fn grantee_key(name: &str) -> Option<RecordKey> {
+    (name != EVERYONE).then(|| RecordKey::new(Kind::User, name))
+}
+
 /// The grantee's name from the path; `me` is the caller.
 fn grantee_name(by: &Caller, username: &str) -> Answer<String> {
     match username {
@@ -274,7 +276,7 @@ mod tests {
         assert_eq!((grant.granted_by.as_str(), grant.grantee_name.as_str()), ("ana", "eva"));
         assert_eq!(grant.rights, both);
         broker.put_grant(&root, "q", "eva", set(&[Right::Manage])).await.unwrap();
-        let queue = || broker.queue_named("q").unwrap().1.queue().unwrap().clone();
+        let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         assert_eq!(broker.rights_on(&eva, &queue()), set(&[Right::Manage]));
         broker.put_grant(&ana, "q", "*", set(&[Right::Send])).await.unwrap();
         broker.put_grant(&ana, "q", "me", set(&[Right::Send])).await.unwrap();
@@ -325,7 +327,7 @@ mod tests {
         broker.has_long_missed(eva.user);
         assert!(names(&broker, &ana).await.is_empty());
         let again = user(&broker, "eva").await;
-        let queue = || broker.queue_named("q").unwrap().1.queue().unwrap().clone();
+        let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         assert!(broker.rights_on(&again, &queue()).is_empty());
         broker.put_grant(&ana, "q", "root", set(&[Right::Send])).await.unwrap();
         assert_eq!(queue().grants.len(), 1);
@@ -354,10 +356,10 @@ mod tests {
     #[tokio::test]
     async fn a_queue_has_at_most_1000_grants() {
         let (broker, _, ana, _) = scene().await;
-        let (name, record) = broker.queue_named("q").unwrap();
+        let record = queue_record(&broker, "q");
         let mut queue = record.queue().unwrap().clone();
         let grant = broker.put_grant(&ana, "q", "*", set(&[Right::Send])).await.unwrap();
-        let (_, record) = broker.queue_named("q").unwrap();
+        let record = queue_record(&broker, "q");
         for n in 0..GRANTS_PER_OBJECT_MAX - 1 {
             let id = user_id(&broker, n).await;
             queue.grants.insert(Grantee::User(id), grant.clone());
@@ -366,7 +368,7 @@ mod tests {
         let full = broker.changed(&record, queue);
         broker
             .registers
-            .change(crate::broker::objects::queues::queue_key(&name), record.version, full)
+            .change(RecordKey::new(Kind::Queue, "q"), record.version, full)
             .await
             .unwrap();
         let refused = broker.put_grant(&ana, "q", "eva", set(&[Right::Send])).await;

@@ -1,47 +1,130 @@
-//! What becomes of queues and topics whose owner is deleted.
+//! Deleting a user, and what becomes of the queues and topics that it owns.
 
 use super::Object;
 use crate::base::ids::UserId;
-use crate::base::limits::{QUEUES_PER_USER_MAX, TOPICS_PER_USER_MAX};
+use crate::base::limits::{QUEUES_PER_USER_MAX, REGISTER_TIME, TOPICS_PER_USER_MAX};
 use crate::base::names::UserName;
-use crate::broker::access::users::Owned;
-use crate::broker::{Answer, Broker, Refusal};
-use crate::protocol::record::{Queue, Topic, User};
+use crate::broker::access::last_admin::administers;
+use crate::broker::access::users::{live, user_key};
+use crate::broker::records::free_draft;
+use crate::broker::{Answer, Broker, Caller, Outcome, Refusal, check_if_match};
+use crate::protocol::record::{Queue, Record, RecordKey, Topic, User};
 
 /// Counting gives up after this many objects whose homes do not answer.
 const SILENT_MAX: usize = 3;
 
+/// What becomes of a deleted user's queues and topics. Its subscriptions go with it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Owned {
+    /// A user that owns any is not deleted.
+    Refuse,
+    /// They are deleted, too.
+    Delete,
+    /// They are transferred to this user.
+    Transfer(UserName),
+}
+
 impl Broker {
-    /// Deletes or transfers what a user owns, object by object; or refuses if it owns anything, as `owned`
-    /// says.
-    pub(in crate::broker) async fn give_up_objects(
+    /// Deletes a user with its sessions, API keys, subscriptions and (as they name its id) grants.
+    ///
+    /// # Errors
+    /// `Forbidden` (also for the last administrator), `UserNotFound`, `StillOwns`, `Invalid`,
+    /// `Quota` of the new owner, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    pub async fn delete_user(
         &self,
-        name: &UserName,
+        by: &Caller,
+        name: &str,
+        owned: Owned,
+        if_match: Option<&str>,
+    ) -> Answer<()> {
+        let (name, record) = self.user_for(by, name, if_match).await?;
+        let (key, user) = (user_key(&name), record.user().ok_or(Refusal::UserNotFound)?);
+        // Objects of the user that this node does not know yet would be left without an owner.
+        if !self.registers.hears_within(REGISTER_TIME).await {
+            return Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored });
+        }
+        let may_begin = |latest: &Record| {
+            check_if_match(if_match, latest)?;
+            if by.user == user.id { Ok(()) } else { self.require_admin(by) }
+        };
+        may_begin(&*self.find(&key, Refusal::UserNotFound).await?)?;
+        self.require_another_admin(user)?;
+        self.decide_deletions_of(user.id).await?;
+        if let Owned::Transfer(to) = &owned {
+            self.heir(user.id, to).await?;
+        }
+        let gives_up = owned != Owned::Refuse && self.count_known(user.id) > 0;
+        if gives_up && administers(user) {
+            // The role goes first: if the user has to stay as the last administrator, its objects stay too.
+            let demoted = |latest: &Record, now: &User| {
+                may_begin(latest)?;
+                let updated_ms = self.clock.wall_ms();
+                Ok(live(latest.generation, User { admin: false, updated_ms, ..now.clone() }))
+            };
+            self.retire_user(&key, user.id, demoted).await?;
+        }
+        self.give_up_objects(user.id, &owned).await?;
+        // Once its objects are deleted or transferred, the user is deleted whatever has changed since.
+        let freed = |latest: &Record, _: &User| match gives_up {
+            true => Ok(free_draft(latest)),
+            false => may_begin(latest).map(|()| free_draft(latest)),
+        };
+        let (before, freed) = self.retire_user(&key, user.id, freed).await?;
+        self.give_up_latecomers(&key, &before, &freed, &owned).await?;
+        by.note("delete_user", ("user", name.as_str()), "");
+        self.end_subscriptions_by(user.id).await?;
+        self.clear_credentials(user.id).await;
+        Ok(())
+    }
+
+    /// Gives up the objects that a user got while it was deleted; no more can follow. If they have to stay,
+    /// the deletion is taken back.
+    async fn give_up_latecomers(
+        &self,
+        key: &RecordKey,
         user: &User,
+        freed: &Record,
         owned: &Owned,
     ) -> Answer<()> {
+        if self.count_known(user.id) > 0
+            && let Err(refusal) = self.give_up_objects(user.id, owned).await
+        {
+            let unknown = Refusal::NotEnoughReplicas { outcome: Outcome::Unknown };
+            return Err(self.restore_user(key, user, freed).await.map_or(unknown, |()| refusal));
+        }
+        Ok(())
+    }
+
+    /// Deletes or transfers what a user owns, object by object; or refuses if it owns anything, as `owned`
+    /// says.
+    async fn give_up_objects(&self, user: UserId, owned: &Owned) -> Answer<()> {
         match owned {
             Owned::Refuse => {
-                let count = self.count_owned(user.id).await?;
+                let count = self.count_owned(user).await?;
                 if count == 0 { Ok(()) } else { Err(Refusal::StillOwns { count }) }
             }
             Owned::Delete => {
-                self.delete_all_of::<Topic>(user.id).await?;
-                self.delete_all_of::<Queue>(user.id).await
+                self.delete_all_of::<Topic>(user).await?;
+                self.delete_all_of::<Queue>(user).await
             }
             Owned::Transfer(to) => {
-                let heir = self.heir(name, to)?;
-                self.require_room(heir, user.id)?;
-                self.transfer_all::<Topic>(user.id, heir).await?;
-                self.transfer_all::<Queue>(user.id, heir).await
+                let heir = self.heir(user, to).await?;
+                self.transfer_all::<Topic>(user, heir, to).await?;
+                self.transfer_all::<Queue>(user, heir, to).await
             }
         }
+    }
+
+    /// How many live queues and topics of a user this node knows.
+    fn count_known(&self, user: UserId) -> usize {
+        self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user)
     }
 
     /// How many queues and topics a user owns. Other nodes may have deleted or transferred those known
     /// here, so the homes of one after another are asked until one is confirmed to exist [R41].
     async fn count_owned(&self, user: UserId) -> Answer<usize> {
-        let (queues, topics) = (Queue::owned_by(self, user), Topic::owned_by(self, user));
+        let (queues, topics) =
+            (Queue::owned_by(&self.catalog, user), Topic::owned_by(&self.catalog, user));
         let (mut confirmed, mut silent) = (Ok(()), 0);
         for (key, record) in queues.into_iter().chain(topics) {
             if let Err(refusal) = self.confirm(&key).await {
@@ -59,16 +142,18 @@ impl Broker {
             }
         }
         confirmed?;
-        Ok(self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user))
+        Ok(self.count_known(user))
     }
 
-    fn heir(&self, name: &UserName, to: &UserName) -> Answer<UserId> {
-        if to == name {
+    /// The user that takes over the objects of `from`, if it exists and has room for them.
+    async fn heir(&self, from: UserId, to: &UserName) -> Answer<UserId> {
+        let record = self.find(&user_key(to), Refusal::UserNotFound).await?;
+        let heir = record.user().ok_or(Refusal::UserNotFound)?.id;
+        if heir == from {
             let message = "the new owner is the user to be deleted";
             return Err(Refusal::invalid("query.new_owner", "same", message));
         }
-        let heir = self.catalog.user(to).ok_or(Refusal::UserNotFound)?;
-        Ok(heir.user().ok_or(Refusal::UserNotFound)?.id)
+        self.require_room(heir, from).map(|()| heir)
     }
 
     /// Refuses when the heir would own more than a user may.
@@ -85,16 +170,30 @@ impl Broker {
     }
 
     async fn delete_all_of<T: Object>(&self, user: UserId) -> Answer<()> {
-        for (key, record) in T::owned_by(self, user) {
+        for (key, record) in T::owned_by(&self.catalog, user) {
             self.delete_owned::<T>(&key, &record).await?;
         }
         Ok(())
     }
 
-    async fn transfer_all<T: Object>(&self, from: UserId, to: UserId) -> Answer<()> {
-        for (key, _) in T::owned_by(self, from) {
-            self.transfer::<T>(&key, from, to).await?;
+    async fn transfer_all<T: Object>(
+        &self,
+        from: UserId,
+        heir: UserId,
+        heir_name: &UserName,
+    ) -> Answer<()> {
+        for (key, _) in T::owned_by(&self.catalog, from) {
+            self.transfer::<T>(&key, from, heir).await?;
+            // The heir may have been deleted meanwhile, by a request that did not see this object.
+            self.confirm(&user_key(heir_name)).await?;
+            if self.catalog.user_by_id(heir).is_none() {
+                self.transfer::<T>(&key, heir, from).await?;
+                return Err(Refusal::UserNotFound);
+            }
         }
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,12 +1,13 @@
 //! Queues: their names, owners and settings.
 
 pub use super::queue_settings::{DEFAULTS, QueueChange};
+use super::{entry, live, named_queue};
 use crate::base::ids::{Generation, SubscriptionId, UserId};
 use crate::base::limits::{LINK_HOPS_MAX, QUEUES_PER_USER_MAX};
 use crate::base::names::QueueName;
 use crate::base::rules::{Rule, rule_on};
 use crate::broker::access::rights::{queue_name, require_scope};
-use crate::broker::changes::Step;
+use crate::broker::records::Step;
 use crate::broker::{Answer, Broker, Caller, Entry, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, Right, State, Value};
@@ -31,30 +32,17 @@ impl Broker {
         let name = queue_name(name)?;
         require_scope(by, Right::Manage)?;
         given.check()?;
-        self.acquaint_grave(by, given.dead_letter.as_deref()).await?;
-        let mut created = false;
-        let rule = |latest: Option<&Arc<Record>>| match latest {
-            Some(latest) if latest.state != State::Free => {
-                created = false;
-                self.compare(by, latest, &given)?;
-                Ok(Step::Keep(Arc::clone(latest)))
-            }
-            _ => {
-                created = true;
-                self.require_grave(&name, by.user, given.dead_letter.as_deref())?;
-                self.new_queue(by, &given, latest).map(Step::Write)
-            }
+        let dead_letter = given.dead_letter.as_deref();
+        let compare = |queue: &Queue| match queue.ending {
+            Ending::No => Ok(given.differences(&queue.config)),
+            _ => Err(Refusal::Draining),
         };
-        let record = self.alter(&queue_key(&name), rule).await?;
-        if created && self.catalog.user_by_id(by.user).is_none() {
-            // The owner was deleted meanwhile, and that deletion did not see the new queue.
-            self.delete_owned_queue(&name, &record).await?;
-            return Err(Refusal::Unauthenticated);
-        }
-        if created {
-            by.note("create_queue", ("queue", name.as_str()), "");
-        }
-        Ok((created, entry(&name, record)?))
+        let draft = |before: Option<&Arc<Record>>| {
+            self.check_dead_letter_queue(&name, by.user, dead_letter)?;
+            self.new_queue(by, &given, before)
+        };
+        let (key, related) = (queue_key(&name), named_queue(dead_letter));
+        self.put_object(by, &key, related.as_slice(), compare, draft).await
     }
 
     /// A queue, for callers with any right on it.
@@ -62,12 +50,7 @@ impl Broker {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`.
     pub async fn get_queue(&self, by: &Caller, name: &str) -> Answer<Entry<Queue>> {
-        let (name, record) = self.queue_named(name)?;
-        let entry = entry(&name, record)?;
-        if self.rights_on(by, &entry.value).is_empty() {
-            return Err(Refusal::Forbidden { needs: "send, receive, browse or manage" });
-        }
-        Ok(entry)
+        self.get_object(by, name).await
     }
 
     /// The queues that the caller has a right on, in the order of names; of one owner (a name or `me`) if
@@ -100,34 +83,39 @@ impl Broker {
     ) -> Answer<Entry<Queue>> {
         let name = queue_name(name)?;
         change.check()?;
-        self.acquaint_grave(by, change.dead_letter.as_deref()).await?;
+        let (key, related) = (queue_key(&name), named_queue(change.dead_letter.as_deref()));
         let mut changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, queue) = live_queue(latest)?;
+            let (latest, queue) = live::<Queue>(latest)?;
             self.require(by, queue, Right::Manage)?;
             check_if_match(if_match, latest)?;
             change.check_fixed(&queue.config)?;
             let config = change.over(queue.config.clone());
             change.check_result(&config)?;
-            self.require_grave(&name, queue.owner, change.dead_letter.as_deref())?;
+            self.check_dead_letter_queue(&name, queue.owner, change.dead_letter.as_deref())?;
             changed = config != queue.config;
             if !changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             let next = Queue { config, ..queue.clone() };
-            Ok(Step::Write(self.changed_queue(latest, next)))
+            Ok(Step::Write(self.changed(latest, next)))
         };
-        let record = self.alter(&queue_key(&name), rule).await?;
+        let record = self.alter_with(&key, related.as_slice(), rule).await?;
         if changed {
             by.note("update_queue", ("queue", name.as_str()), "");
             self.look_again(record.generation, SubscriptionId::QUEUE).await;
         }
-        entry(&name, record)
+        entry(&key, record)
     }
 
     /// Checks that a queue may take the dead letters of `of`: both have one owner, and its own dead letters
     /// do not lead back to `of`.
-    fn require_grave(&self, of: &QueueName, owner: UserId, target: Option<&str>) -> Answer<()> {
+    fn check_dead_letter_queue(
+        &self,
+        of: &QueueName,
+        owner: UserId,
+        target: Option<&str>,
+    ) -> Answer<()> {
         let Some(target) = target.filter(|name| !name.is_empty()) else { return Ok(()) };
         let refuse = |message: &str| Err(Refusal::invalid("dead_letter", "unfit", message));
         let mut next = Some(target.to_owned());
@@ -153,30 +141,6 @@ impl Broker {
         if let Ok(cell) = self.coordinator.replica().cell(stream).await {
             cell.ring(reader, Side::Ready, usize::MAX);
             cell.note_left_over();
-        }
-    }
-
-    /// The next version of a live queue.
-    pub(in crate::broker) fn changed_queue(&self, latest: &Record, next: Queue) -> Draft {
-        let next = Queue { updated_ms: self.clock.wall_ms(), ..next };
-        let generation = latest.generation;
-        Draft { generation, state: State::Live, value: Value::Queue(next) }
-    }
-
-    /// Checks that an existing queue has the settings that the caller asks for.
-    fn compare(&self, by: &Caller, latest: &Record, given: &QueueChange) -> Answer<()> {
-        let taken = Refusal::NameTaken { what: "queue" };
-        // The name of a queue that is being deleted stays taken until its record is free.
-        let Some(queue) = latest.queue() else { return Err(taken) };
-        if !self.rights_on(by, queue).contains(&Right::Manage) {
-            return Err(taken);
-        }
-        if queue.ending != Ending::No {
-            return Err(Refusal::Draining);
-        }
-        match given.differences(&queue.config) {
-            differences if differences.is_empty() => Ok(()),
-            differences => Err(Refusal::ConfigDiffers(differences)),
         }
     }
 
@@ -213,18 +177,6 @@ impl Broker {
 /// The key of a queue's record.
 pub(crate) fn queue_key(name: &QueueName) -> RecordKey {
     RecordKey::new(Kind::Queue, name.as_str())
-}
-
-pub(in crate::broker) fn live_queue(
-    latest: Option<&Arc<Record>>,
-) -> Answer<(&Arc<Record>, &Queue)> {
-    let latest = latest.ok_or(Refusal::QueueNotFound)?;
-    Ok((latest, latest.queue().ok_or(Refusal::QueueNotFound)?))
-}
-
-fn entry(name: &QueueName, record: Arc<Record>) -> Answer<Entry<Queue>> {
-    let value = record.queue().ok_or(Refusal::QueueNotFound)?.clone();
-    Ok(Entry { name: name.to_string(), record, value })
 }
 
 #[cfg(test)]

@@ -6,17 +6,17 @@
 //! step completes it.
 
 use super::settings;
-use super::{Object, live, name_of};
+use super::{Object, live, name_of, named_queue};
 use crate::base::ids::{Generation, SubscriptionId, UserId};
 use crate::base::limits::{
     BACKOFF_SECONDS_DEFAULT, FAILURES_DEFAULT, IN_FLIGHT_DEFAULT, LEASE_SECONDS_DEFAULT,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
 };
 use crate::base::names::{QueueName, SubscriptionName};
-use crate::broker::access::lookup::{Demand, Named};
 use crate::broker::access::rights::{queue_name, require_scope};
-use crate::broker::changes::{Step, free_draft};
 use crate::broker::cursors::{List, page_limit};
+use crate::broker::records::{Step, free_draft};
+use crate::broker::refusal::CHANGED;
 use crate::broker::{
     Answer, Broker, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match,
 };
@@ -69,14 +69,12 @@ impl Broker {
         name: &str,
         given: &SubscriptionChange,
     ) -> Answer<(bool, Entry<Subscription>)> {
-        let topic_key = Topic::key(topic)?;
-        let key = RecordKey::subscription(topic, subscription_name(name)?.as_str());
+        let [topic_key, key] = subscription_keys(topic, name)?;
         require_scope(by, Right::Subscribe)?;
         given.check()?;
-        if let Some(target) = given.deliver_to.as_deref() {
-            self.acquaint(by, Named::Queue(target), Demand::Right(Right::Send)).await?;
-        }
-        self.acquaint_grave(by, given.dead_letter.as_deref()).await?;
+        let mut related = vec![topic_key.clone()];
+        related.extend(named_queue(given.deliver_to.as_deref()));
+        related.extend(named_queue(given.dead_letter.as_deref()));
         let mut created = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let topic_record = self.catalog.live(&topic_key);
@@ -93,7 +91,7 @@ impl Broker {
                 }
             }
         };
-        let record = self.alter(&key, rule).await?;
+        let record = self.alter_with(&key, &related, rule).await?;
         if created {
             self.require_surroundings(&key, &record).await?;
         }
@@ -102,7 +100,7 @@ impl Broker {
             Refusal::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
                 Refusal::TopicNotFound
             }
-            Refusal::SubscriptionNotFound => Refusal::Overloaded { why: "it has just changed" },
+            Refusal::SubscriptionNotFound => CHANGED,
             other => other,
         })?;
         if created {
@@ -122,8 +120,7 @@ impl Broker {
         topic: &str,
         name: &str,
     ) -> Answer<Entry<Subscription>> {
-        let found = self.subscription_named(topic, name)?;
-        self.require_seen(by, &found)?;
+        let found = self.subscription_named(topic, name, |it| self.require_seen(by, it)).await?;
         entry(name, self.started(&found.key, found.record).await?)
     }
 
@@ -140,7 +137,7 @@ impl Broker {
         limit: i32,
     ) -> Answer<Page<Entry<Subscription>>> {
         let limit = page_limit(limit)?;
-        let (_, topic_record) = self.object_named::<Topic>(topic)?;
+        let (_, topic_record) = self.object_named::<Topic>(topic, |_, _| Ok(())).await?;
         let parts: [&[u8]; 2] = [b"subscriptions", &topic_record.generation.0];
         let list = List::new(&parts);
         let after = list.after(&self.keys, cursor)?;
@@ -176,9 +173,8 @@ impl Broker {
         if_match: Option<&str>,
     ) -> Answer<Entry<Subscription>> {
         change.check()?;
-        self.acquaint_grave(by, change.dead_letter.as_deref()).await?;
-        let found = self.subscription_named(topic, name)?;
-        self.require_creator(by, &found.record)?;
+        let admit = |found: &Found| self.require_creator(by, &found.record);
+        let found = self.subscription_named(topic, name, admit).await?;
         let generation = self.started(&found.key, found.record).await?.generation;
         let mut changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
@@ -198,7 +194,8 @@ impl Broker {
             let next = Subscription { config, updated_ms, ..subscription.clone() };
             Ok(Step::Write(draft(latest.generation, State::Live, next)))
         };
-        let record = self.alter(&found.key, rule).await?;
+        let related = named_queue(change.dead_letter.as_deref());
+        let record = self.alter_with(&found.key, related.as_slice(), rule).await?;
         if changed {
             by.note("update_subscription", ("subscription", &name_of(&found.key)), "");
             let reader = SubscriptionId::of(record.generation);
@@ -220,8 +217,7 @@ impl Broker {
         name: &str,
         if_match: Option<&str>,
     ) -> Answer<()> {
-        let found = self.subscription_named(topic, name)?;
-        self.require_seen(by, &found)?;
+        let found = self.subscription_named(topic, name, |it| self.require_seen(by, it)).await?;
         let generation = found.record.generation;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
@@ -270,13 +266,24 @@ impl Broker {
         self.catalog.links_into(queue).into_iter().filter_map(live).collect()
     }
 
-    /// The live subscription of these names in the path.
-    pub(crate) fn subscription_named(&self, topic: &str, name: &str) -> Answer<Found> {
-        let (_, topic_record) = self.object_named::<Topic>(topic)?;
-        let key = RecordKey::subscription(topic, subscription_name(name)?.as_str());
-        let record = self.catalog.live(&key).filter(|it| reads(it, &topic_record));
+    /// The live subscription of these names in the path, if `admit` lets the request pass.
+    async fn subscription_named(
+        &self,
+        topic: &str,
+        name: &str,
+        admit: impl Fn(&Found) -> Answer<()> + Sync,
+    ) -> Answer<Found> {
+        let keys = subscription_keys(topic, name)?;
+        let judge = || self.known_subscription(&keys).and_then(|it| admit(&it).map(|()| it));
+        self.look_up(&keys, judge).await
+    }
+
+    /// A live subscription by this node's copies of its topic's record and its own.
+    pub(crate) fn known_subscription(&self, [topic, key]: &[RecordKey; 2]) -> Answer<Found> {
+        let topic = self.catalog.live(topic).ok_or(Refusal::TopicNotFound)?;
+        let record = self.catalog.live(key).filter(|it| reads(it, &topic));
         let record = record.ok_or(Refusal::SubscriptionNotFound)?;
-        Ok(Found { topic: topic_record, key, record })
+        Ok(Found { topic, key: key.clone(), record })
     }
 
     /// Checks that an existing subscription has the settings that the caller asks for.
@@ -409,10 +416,12 @@ fn live_subscription(
     Ok((latest, latest.subscription().ok_or(Refusal::SubscriptionNotFound)?))
 }
 
-/// A subscription's name from the path.
-fn subscription_name(name: &str) -> Answer<SubscriptionName> {
+/// The keys of a topic and of its subscription, from their names in the path.
+pub(crate) fn subscription_keys(topic: &str, name: &str) -> Answer<[RecordKey; 2]> {
+    let topic_key = Topic::key(topic)?;
     SubscriptionName::parse(name)
-        .map_err(|e| Refusal::invalid("path.subscription", "name", e.to_string()))
+        .map_err(|e| Refusal::invalid("path.subscription", "name", e.to_string()))?;
+    Ok([topic_key, RecordKey::subscription(topic, name)])
 }
 
 fn entry(name: &str, record: Arc<Record>) -> Answer<Entry<Subscription>> {

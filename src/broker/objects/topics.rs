@@ -8,7 +8,7 @@ use crate::base::limits::{
     RETENTION_SECONDS_MAX, RETENTION_SECONDS_MIN, STREAM_BYTES_MAX, TOPICS_PER_USER_MAX,
 };
 use crate::broker::access::rights::require_scope;
-use crate::broker::changes::Step;
+use crate::broker::records::Step;
 use crate::broker::{Answer, Broker, Caller, Entry, Messages, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{Ending, Record, Right, State, Topic, TopicConfig, Value};
@@ -56,28 +56,8 @@ impl Broker {
         let key = Topic::key(name)?;
         require_scope(by, Right::Manage)?;
         given.check()?;
-        let mut created = false;
-        let rule = |latest: Option<&Arc<Record>>| match latest {
-            Some(latest) if latest.state != State::Free => {
-                created = false;
-                self.compare_topic(by, latest, &given)?;
-                Ok(Step::Keep(Arc::clone(latest)))
-            }
-            _ => {
-                created = true;
-                self.new_topic(by, &given).map(Step::Write)
-            }
-        };
-        let record = self.alter(&key, rule).await?;
-        if created && self.catalog.user_by_id(by.user).is_none() {
-            // The owner was deleted meanwhile, and that deletion did not see the new topic.
-            self.delete_owned::<Topic>(&key, &record).await?;
-            return Err(Refusal::Unauthenticated);
-        }
-        if created {
-            by.note("create_topic", ("topic", name), "");
-        }
-        Ok((created, entry(&key, record)?))
+        let compare = |topic: &Topic| Ok(settings::differences(&given.settings(), &topic.config));
+        self.put_object(by, &key, &[], compare, |_| self.new_topic(by, &given)).await
     }
 
     /// A topic, for callers with any right on it.
@@ -85,12 +65,7 @@ impl Broker {
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
     pub async fn get_topic(&self, by: &Caller, name: &str) -> Answer<Entry<Topic>> {
-        let (key, record) = self.object_named::<Topic>(name)?;
-        let entry = entry(&key, record)?;
-        if self.rights_on(by, &entry.value).is_empty() {
-            return Err(Refusal::Forbidden { needs: Topic::ANY_RIGHT });
-        }
-        Ok(entry)
+        self.get_object(by, name).await
     }
 
     /// The topics that the caller has a right on, in the order of names; of one owner (a name or `me`) if
@@ -168,20 +143,6 @@ impl Broker {
     pub fn count_subscriptions(&self, topic: &Record) -> usize {
         let all = self.catalog.subscriptions_of(topic.generation);
         all.iter().filter(|(_, record)| record.state == State::Live).count()
-    }
-
-    /// Checks that an existing topic has the settings that the caller asks for.
-    fn compare_topic(&self, by: &Caller, latest: &Record, given: &TopicChange) -> Answer<()> {
-        let taken = Refusal::NameTaken { what: "topic" };
-        // The name of a topic that is being deleted stays taken until its record is free.
-        let Some(topic) = latest.topic() else { return Err(taken) };
-        if !self.rights_on(by, topic).contains(&Right::Manage) {
-            return Err(taken);
-        }
-        match settings::differences(&given.settings(), &topic.config) {
-            differences if differences.is_empty() => Ok(()),
-            differences => Err(Refusal::ConfigDiffers(differences)),
-        }
     }
 
     fn new_topic(&self, by: &Caller, given: &TopicChange) -> Answer<Draft> {

@@ -3,6 +3,7 @@
 use super::Operations;
 use super::receive::{Granted, Lease, Wanted};
 use super::settle::Settled;
+use crate::base::clock::Clock as _;
 use crate::base::ids::{RequesterId, SubscriptionId};
 use crate::base::rules::{Rule, rule_on};
 use crate::protocol::op::{Answer, Request, SettleAction, SettleItem};
@@ -55,6 +56,15 @@ impl Drop for Unanswered {
 }
 
 impl Granted {
+    /// Keeps the leases that still run, and withdraws the others: their messages may be another consumer's
+    /// by now [R20].
+    pub fn keep_running(&mut self) {
+        let now_ms = self.operations.coordinator.clock().boottime_ms();
+        let is_over = |lease: &Lease| !lease.runs_at(now_ms) && rule_on(Rule::LateLeasesAreDropped);
+        let over = self.deliveries.extract_if(.., |it| is_over(&it.lease)).map(|it| it.lease);
+        self.operations.withdraw(&self.stream, self.reader, over.collect());
+    }
+
     /// Keeps what was settled, and withdraws what certainly was not: else it would stay hidden for its lease
     /// and count as a failure. A message that may have been settled is neither kept nor withdrawn [F12].
     pub fn keep_settled(&mut self, settled: &[Settled]) {

@@ -11,7 +11,6 @@ use super::send::{Outgoing, Sender, Stored};
 use super::wire::{DISPATCH_TIME, FORWARD_CALL, Forwarded, Forwardee};
 use crate::base::clock::Clock;
 use crate::base::ids::NodeId;
-use crate::base::rules::{Rule, rule_on};
 use crate::protocol::op::ReplicaRefusal;
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::quorum::deadline::Deadline;
@@ -107,21 +106,15 @@ impl Operations {
             match answer {
                 Ok(Forwardee::Received(Ok(mut deliveries))) => {
                     deliveries.iter_mut().for_each(|it| it.lease.began_ms = began_ms);
-                    // A lease that ran out before the answer came is not handed over [R20].
-                    let now_ms = self.coordinator.clock().boottime_ms();
-                    let (deliveries, over): (Vec<_>, Vec<_>) =
-                        deliveries.into_iter().partition(|it| {
-                            it.lease.runs_at(now_ms) || !rule_on(Rule::LateLeasesAreDropped)
-                        });
-                    let over = over.iter().map(|it| it.lease).collect();
-                    self.withdraw(stream, wanted.reader, over);
-                    return Some(Ok(Granted {
+                    let mut granted = Granted {
                         operations: self.clone(),
                         stream: stream.clone(),
                         reader: wanted.reader,
                         is_repeat: wanted.requester.is_some(),
                         deliveries,
-                    }));
+                    };
+                    granted.keep_running();
+                    return Some(Ok(granted));
                 }
                 Ok(Forwardee::Received(Err(error))) => return Some(Err(error)),
                 Ok(Forwardee::Refused(ReplicaRefusal::Behind)) | Err(_) => {}

@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, are_told, catch};
 use tertulia::base::rules::Rule;
 
-const TESTS: [Mutant; 9] = [
+const TESTS: [Mutant; 8] = [
     (Rule::RevocationsReachAll, "f3_a_revocation_waits_for_a_member_that_is_away"),
     (Rule::VersionsNeverRestart, "rules::f8_a_name_made_anew_is_newer_than_all_that_it_was"),
     (
@@ -18,7 +18,6 @@ const TESTS: [Mutant; 9] = [
         Rule::DataIsKeyedByGeneration,
         "rules::r39_h48_what_a_node_kept_of_a_deleted_queue_is_not_in_the_new_one",
     ),
-    (Rule::DenialsAreConfirmed, "r41_a_node_that_was_away_says_no_only_after_it_asked"),
     (Rule::IsolatedNodesTrustNothing, "r42_a_node_that_is_cut_off_fails_closed"),
     (
         Rule::ChangesBuildOnTheLatest,

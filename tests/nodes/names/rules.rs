@@ -20,17 +20,18 @@ async fn f8_a_name_made_anew_is_newer_than_all_that_it_was() {
     cluster.register(0, "ana").await;
     let token = cluster.token(0, "ana").await;
     let by = cluster.with(0, &token).await.unwrap();
-    let version = |at: usize| {
-        let catalog = cluster.node(at).registers().catalog();
-        catalog.get(&key_of("q")).map_or(0, |record| record.version)
-    };
+    let mut last = 0;
     for at in 0..3 {
-        let last = version(at);
         let made = cluster.broker(at).put_queue(&by, "q", QueueChange::default()).await.unwrap();
         assert!(made.0, "it is new");
+        let record = made.1.record;
+        assert!(record.version > last, "it has version {}, and had {last}", record.version);
+        // Its deletion takes two more versions: sealed, and free.
+        last = record.version + 2;
         for other in 0..3 {
-            assert!(version(other) > last, "node {other} has {}, and was {last}", version(other));
-            assert!(cluster.broker(other).get_queue(&by, "q").await.is_ok());
+            let has_it =
+                async |broker: &Broker| broker.get_queue(&by, "q").await.unwrap().record == record;
+            cluster.eventually(other, has_it).await;
         }
         let deleted = cluster.broker(at).delete_queue(&by, "q", Messages::Discard, None).await;
         assert_eq!(deleted, Ok(Deleted::Gone));
@@ -49,9 +50,13 @@ async fn f28_that_the_homes_know_nothing_of_a_queue_does_not_end_it() {
     cluster.send(0, &token, "precious").await.unwrap();
     for at in 0..3 {
         let store = cluster.node(at).replication().coordinator.replica().store();
-        let rows = store.keys(Table::Acceptors, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
-        let is_it = |(key, _): &(Vec<u8>, _)| key.ends_with(b"precious");
-        let (key, _) = rows.into_iter().find(is_it).unwrap();
+        let vote = || {
+            let rows = store.keys(Table::Acceptors, Bound::Unbounded, Bound::Unbounded, 100);
+            rows.unwrap().into_iter().map(|(key, _)| key).find(|key| key.ends_with(b"precious"))
+        };
+        // Two homes decide: the third may store its vote later.
+        cluster.eventually(at, async |_| vote().is_some()).await;
+        let key = vote().unwrap();
         let row = RowOp::Delete { table: Table::Acceptors, key };
         let admission = store.admit(WriteClass::Reserve, row.bytes()).unwrap();
         store.submit(admission, vec![row]).await.unwrap();
@@ -96,7 +101,6 @@ async fn r39_h48_what_a_node_kept_of_a_deleted_queue_is_not_in_the_new_one() {
     cluster.start_node(2).await;
     let by = cluster.with(2, &token).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
-    cluster.broker(2).acquaint_source(&by, Source::Queue("q")).await.unwrap();
     let got = cluster.broker(2).receive(&by, Source::Queue("q"), request, || {}).await.unwrap();
     assert!(got.is_empty(), "{}", text(&got[0].content.body));
 }

@@ -21,19 +21,19 @@ async fn a_session_is_its_user_until_it_ends() {
     assert!(new.token.as_str().starts_with("tts_"));
     assert_eq!((new.user_name.as_str(), new.session.address.as_str()), ("ana", "192.0.2.1"));
     assert_eq!(new.session.expires_ms, clock.wall_ms() + 600_000);
-    let caller = broker.authenticate_bearer(new.token.as_str(), HERE).unwrap();
+    let caller = broker.authenticate_bearer(new.token.as_str(), HERE).await.unwrap();
     assert_eq!((caller.user, caller.admin), (ana.user, true));
     assert!(matches!(&caller.credential, Credential::Session { id, .. } if *id == new.session.id));
     clock.advance_ms(599_999);
-    assert!(broker.authenticate_bearer(new.token.as_str(), HERE).is_ok());
+    assert!(broker.authenticate_bearer(new.token.as_str(), HERE).await.is_ok());
     assert!(broker.is_current(&caller));
     clock.advance_ms(1);
     assert!(!broker.is_current(&caller));
-    let refused = |token: &str| broker.authenticate_bearer(token, HERE).err();
-    assert_eq!(refused(new.token.as_str()), Some(Refusal::Unauthenticated));
+    let refused = async |token: &str| broker.authenticate_bearer(token, HERE).await.err();
+    assert_eq!(refused(new.token.as_str()).await, Some(Refusal::Unauthenticated));
     let (unknown, _) = broker.keys.mint_token(TokenKind::Session, &*broker.rng);
     for token in ["", "tts_", "nonsense", unknown.as_str()] {
-        assert_eq!(refused(token), Some(Refusal::Unauthenticated));
+        assert_eq!(refused(token).await, Some(Refusal::Unauthenticated));
     }
 }
 
@@ -126,7 +126,7 @@ async fn f21_basic_remembers_and_asks_the_user_as_it_is_now() {
     let before = broker.passwords.hashes();
     for _ in 0..500 {
         let caller = broker.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
-        assert!(matches!(caller.credential, Credential::Password));
+        assert!(matches!(caller.credential, Credential::Password { .. }));
     }
     assert_eq!(broker.passwords.hashes(), before + 1);
     let basic = |password| broker.authenticate_basic("ana", password, HERE);
@@ -189,7 +189,10 @@ async fn a_login_that_crosses_a_new_password_does_not_outlive_it() {
             None => login.await,
         };
         if let Ok(new) = answer {
-            assert!(broker.authenticate_bearer(new.token.as_str(), HERE).is_err(), "round {round}");
+            assert!(
+                broker.authenticate_bearer(new.token.as_str(), HERE).await.is_err(),
+                "round {round}"
+            );
         }
         assert!(broker.catalog.sessions_of(ana.user).is_empty(), "round {round}");
         if over || round > 200 {
@@ -211,9 +214,10 @@ async fn above_100_sessions_the_oldest_end() {
     }
     // The login itself ended no session: the worker does that.
     assert_eq!(broker.end_surplus().await, Ok(2));
-    let lives = |token: &Token| broker.authenticate_bearer(token.as_str(), HERE).is_ok();
+    let lives =
+        async |token: &Token| broker.authenticate_bearer(token.as_str(), HERE).await.is_ok();
     assert_eq!(tokens.iter().map(lives).filter(|lives| *lives).count(), SESSIONS_PER_USER_MAX);
-    assert!(!lives(&tokens[0]) && !lives(&tokens[1]) && lives(&tokens[2]));
+    assert!(!lives(&tokens[0]).await && !lives(&tokens[1]).await && lives(&tokens[2]).await);
     assert_eq!(broker.catalog.sessions_of(ana.user).len(), SESSIONS_PER_USER_MAX);
 }
 
@@ -283,7 +287,7 @@ async fn what_expired_is_swept_in_batches() {
     clock.advance_ms(limits::SWEEP_LATE_MS);
     assert_eq!(broker.sweep().await, Ok(3));
     assert_eq!(broker.sweep().await, Ok(0));
-    assert!(broker.authenticate_bearer(session.token.as_str(), HERE).is_ok());
+    assert!(broker.authenticate_bearer(session.token.as_str(), HERE).await.is_ok());
     assert_eq!(broker.catalog.sessions_of(ana.user).len(), 1);
     for n in 0..501u32 {
         let value = Value::Session(Session { expires_ms: 5, ..session.session.clone() });
@@ -300,13 +304,13 @@ async fn a_bound_session_is_good_from_its_address_alone() {
     user(&broker, "ana").await;
     let bound = SessionTerms { ttl_seconds: 600, bound: true };
     let token = broker.log_in("ana", PASSWORD, bound, HERE).await.unwrap().token;
-    let from = |address| broker.authenticate_bearer(token.as_str(), address).err();
-    assert_eq!(from(HERE), None);
-    assert_eq!(from(THERE), Some(Refusal::Unauthenticated));
+    let from = async |address| broker.authenticate_bearer(token.as_str(), address).await.err();
+    assert_eq!(from(HERE).await, None);
+    assert_eq!(from(THERE).await, Some(Refusal::Unauthenticated));
     let mapped: std::net::Ipv4Addr = HERE.to_string().parse().unwrap();
-    assert_eq!(from(mapped.to_ipv6_mapped().into()), None);
+    assert_eq!(from(mapped.to_ipv6_mapped().into()).await, None);
     let free = broker.log_in("ana", PASSWORD, 600, HERE).await.unwrap().token;
-    assert!(broker.authenticate_bearer(free.as_str(), THERE).is_ok());
+    assert!(broker.authenticate_bearer(free.as_str(), THERE).await.is_ok());
 }
 
 /// Drives an update until its user's record has changed, and then drops it, as a crash would: no
@@ -342,14 +346,14 @@ async fn a_crash_right_after_the_change_leaves_no_ended_session() {
     let listed = broker.list_sessions(&ana, None, 100).await.unwrap().items;
     assert_eq!(listed.len(), 1);
     let again = broker.log_in("ana", "password two", 600, HERE).await.unwrap();
-    assert!(broker.authenticate_bearer(again.token.as_str(), HERE).is_ok());
+    assert!(broker.authenticate_bearer(again.token.as_str(), HERE).await.is_ok());
     crash_after_the_change(&broker, &root, "ana", new_password("password three")).await;
     assert!(!broker.is_current(&own));
-    assert!(broker.authenticate_bearer(again.token.as_str(), HERE).is_err());
+    assert!(broker.authenticate_bearer(again.token.as_str(), HERE).await.is_err());
     let third = broker.log_in("ana", "password three", 600, HERE).await.unwrap();
     crash_after_the_change(&broker, &root, "ana", disabled(true)).await;
     broker.update_user(&root, "ana", disabled(false), None).await.unwrap();
-    assert!(broker.authenticate_bearer(third.token.as_str(), HERE).is_err());
+    assert!(broker.authenticate_bearer(third.token.as_str(), HERE).await.is_err());
 }
 
 #[tokio::test]

@@ -349,7 +349,7 @@ async fn a_deleted_user_takes_credentials_along_and_inherits_nothing() {
     let (token, _) = broker.create_api_key(&ana, "ci", None, None).await.unwrap();
     broker.delete_user(&session, "me", Owned::Refuse, None).await.unwrap();
     assert!(!broker.is_current(&session));
-    assert!(broker.authenticate_bearer(token.as_str(), HERE).is_err());
+    assert!(broker.authenticate_bearer(token.as_str(), HERE).await.is_err());
     assert!(broker.catalog.sessions_of(ana.user).is_empty());
     assert!(broker.catalog.api_keys_of(ana.user).is_empty());
     let again = broker.delete_user(&root, "ana", Owned::Refuse, None).await;
@@ -358,7 +358,7 @@ async fn a_deleted_user_takes_credentials_along_and_inherits_nothing() {
     let new = user(&broker, "ana").await;
     assert_ne!(new.user, ana.user);
     assert_eq!(broker.user_name(new.user).as_deref(), Some("ana"));
-    assert!(broker.authenticate_bearer(token.as_str(), HERE).is_err());
+    assert!(broker.authenticate_bearer(token.as_str(), HERE).await.is_err());
 }
 
 #[tokio::test]

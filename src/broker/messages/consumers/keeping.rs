@@ -1,6 +1,6 @@
 //! The leases that a consumer holds: how they are updated, checked and given back.
 
-use super::{Farewell, Held, LeaseKey, Shared};
+use super::{Farewell, LeaseKey, PushedLease, Shared};
 use crate::base::ids::{Generation, SubscriptionId};
 use crate::broker::messages::consumers::End;
 use crate::broker::messages::receipts::Receipt;
@@ -14,16 +14,17 @@ impl Shared {
     pub(super) fn extended(&self, key: &LeaseKey, lease_ms: u64) {
         let ends_ms = self.now_ms() + lease_ms;
         if let Some(held) = self.lock().unsettled.get_mut(key) {
-            *held = Held { lease_ms, ends_ms, ..*held };
+            *held = PushedLease { lease_ms, ends_ms, ..*held };
         }
     }
 
     /// Reads from this node's replica what became of leases through other nodes: drops those that are over,
     /// and updates those that were extended. Returns the time of the check (boottime, ms).
     pub(super) fn glance(&self) -> u64 {
-        let held: Vec<(LeaseKey, Held)> =
+        let held: Vec<(LeaseKey, PushedLease)> =
             self.lock().unsettled.iter().map(|(key, held)| (*key, *held)).collect();
-        let source = |(_, held): &(LeaseKey, Held)| (held.receipt.generation, held.receipt.reader);
+        let source =
+            |(_, held): &(LeaseKey, PushedLease)| (held.receipt.generation, held.receipt.reader);
         let (now_ms, mut over) = (self.now_ms(), Vec::new());
         for some in held.chunk_by(|a, b| source(a) == source(b)) {
             let items: Vec<SettleItem> =
@@ -74,7 +75,7 @@ impl Shared {
         }
         let stale = stale.iter().map(|ahead| (ahead.receipt, SettleAction::Withdraw)).collect();
         drop(self.release(stale));
-        if let Err(refusal) = self.reading() {
+        if let Err(refusal) = self.broker.recheck_receiver(&self.by, self.source.as_source()) {
             self.finish(End::Refused(refusal));
         }
     }

@@ -90,7 +90,7 @@ async fn a_name_belongs_to_one_also_at_once() {
     let puts = puts.map(|by| broker.put_queue(by, "q", QueueChange::default()));
     let answers = join_all(puts).await;
     assert_eq!(answers.iter().filter(|it| matches!(it, Ok((true, _)))).count(), 1);
-    let owner = broker.queue_named("q").unwrap().1.queue().unwrap().owner;
+    let owner = queue_record(&broker, "q").queue().unwrap().owner;
     let taken = Refusal::NameTaken { what: "queue" };
     for (answer, by) in answers.iter().zip([&ana, &eva, &ana, &eva, &ana]) {
         match answer {

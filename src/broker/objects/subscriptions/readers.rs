@@ -4,6 +4,8 @@
 
 use super::*;
 use crate::base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
+use crate::broker::Outcome;
+use crate::protocol::op;
 use crate::protocol::stream::SubscriptionSet;
 
 /// The key of a topic's readers.
@@ -12,9 +14,67 @@ pub(in crate::broker) fn readers_key(topic: Generation) -> RecordKey {
 }
 
 impl Broker {
+    /// A subscription's topic, as operations on its messages see it; `None` when the topic is gone
+    /// or being deleted.
+    pub(in crate::broker) fn topic_of(
+        &self,
+        subscription: &Record,
+    ) -> Option<(Arc<Record>, StreamRef)> {
+        let Value::Subscription(value) = &subscription.value else { return None };
+        let (_, record) = self.catalog.stream_by_generation(value.topic)?;
+        let topic = Topic::of(&record.value).filter(|_| record.state == State::Live)?;
+        let stream = self.stream_of(&record, topic).ok()?;
+        Some((record, stream))
+    }
+
+    /// A new subscription becomes a reader: it gets what is published from now on and, if it asks
+    /// for it, what is still kept for others. Safe to repeat until it is active.
+    pub(super) async fn begin_reading(&self, starting: &Record) -> Answer<()> {
+        let Value::Subscription(value) = &starting.value else { return Ok(()) };
+        let (_, stream) = self.topic_of(starting).ok_or(Refusal::TopicNotFound)?;
+        let id = SubscriptionId::of(starting.generation);
+        let begins = self.join_readers(&stream, id, value).await?;
+        if value.start == Start::Earliest {
+            // Another node may have given it the kept messages without reaching all replicas afterwards.
+            let mut has_any = true;
+            if begins {
+                let adopted = self.operations.adopt_kept(&stream, id, &value.filter).await;
+                has_any = self.or_refusal_of_topic(value.topic, adopted).await?;
+            }
+            self.begin_reader(value.topic, &stream, id, has_any).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes a subscription that ends from its topic's readers. If the topic is gone, so are its readers.
+    pub(super) async fn end_reading(&self, key: &RecordKey, sealed: &Record) -> Answer<()> {
+        let Value::Subscription(value) = &sealed.value else { return Ok(()) };
+        let name = name_of(key);
+        let topic_key = RecordKey::new(Kind::Topic, name.split_once('/').map_or("", |it| it.0));
+        if self.catalog.stream_by_generation(value.topic).is_none() {
+            self.confirm(&topic_key).await?;
+        }
+        if let Some((_, stream)) = self.topic_of(sealed) {
+            let id = SubscriptionId::of(sealed.generation);
+            match self.leave_readers(value.topic, &stream, id).await {
+                Err(Refusal::TopicNotFound) => self.confirm(&topic_key).await?,
+                left => return left,
+            }
+        }
+        // A topic that is deleted only if it is empty may stay. Until that is decided the subscription stays
+        // sealed, and the deletion worker tries again.
+        let record = self.catalog.stream_by_generation(value.topic);
+        match record.as_ref().and_then(|(_, record)| Topic::of(&record.value)) {
+            Some(topic) if topic.ending != Ending::Discard => {
+                Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Adds a subscription to its topic's readers, in force at a majority when it returns. Returns whether
     /// the subscription has yet to be given the older messages that are still kept.
-    pub(in crate::broker) async fn join_readers(
+    async fn join_readers(
         &self,
         stream: &StreamRef,
         id: SubscriptionId,
@@ -36,7 +96,7 @@ impl Broker {
 
     /// Notes that a subscription has been given the older messages: from now on replicas tell each other
     /// which of them it has settled. If there were any, this must be in force at every replica.
-    pub(in crate::broker) async fn begin_reader(
+    async fn begin_reader(
         &self,
         topic: Generation,
         stream: &StreamRef,
@@ -52,7 +112,7 @@ impl Broker {
     }
 
     /// Removes a subscription from its topic's readers. Its unsettled messages are dropped for it.
-    pub(in crate::broker) async fn leave_readers(
+    async fn leave_readers(
         &self,
         topic: Generation,
         stream: &StreamRef,
@@ -115,5 +175,37 @@ impl Broker {
     /// Frees the readers' register of a deleted topic.
     pub(in crate::broker) async fn free_readers(&self, topic: Generation) -> Answer<()> {
         self.free(&readers_key(topic)).await.map(|_| ())
+    }
+
+    /// The result of asking replicas about a topic as a whole, with a refusal translated for the client.
+    pub(in crate::broker) async fn or_refusal_of_topic<T>(
+        &self,
+        topic: Generation,
+        told: Result<T, op::ReplicaRefusal>,
+    ) -> Answer<T> {
+        match told {
+            Ok(told) => Ok(told),
+            Err(op::ReplicaRefusal::Sealed) => Err(self.refusal_of_sealed_topic(topic).await),
+            Err(
+                op::ReplicaRefusal::DiskFull
+                | op::ReplicaRefusal::Overloaded
+                | op::ReplicaRefusal::Stopping
+                | op::ReplicaRefusal::Damaged,
+            ) => Err(Refusal::Overloaded { why: "the topic takes no change at the moment" }),
+            Err(_) => Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }),
+        }
+    }
+
+    /// A replica refuses a topic that it does not know yet like one that is being deleted, so the homes are
+    /// asked.
+    async fn refusal_of_sealed_topic(&self, topic: Generation) -> Refusal {
+        let Some((key, _)) = self.catalog.stream_by_generation(topic) else {
+            return Refusal::TopicNotFound;
+        };
+        let is_unsure = self.confirm(&key).await.is_err();
+        match is_unsure || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
+            true => CHANGED,
+            false => Refusal::TopicNotFound,
+        }
     }
 }

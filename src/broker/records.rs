@@ -1,13 +1,19 @@
-//! How the broker changes a record: it applies a rule to the latest version, writes the result by
-//! compare-and-swap, and starts again after a conflict. So without `If-Match` the last writer wins, per
-//! field.
+//! How the broker reads and changes records.
+//!
+//! A request is judged by this node's copies, which may lack a change made through another node a moment ago.
+//! So a refusal stands only after the homes of the records were asked [R41]. They are asked before any answer
+//! while this node has not heard from them for so long that it may have missed a revocation [R42, F3].
+//!
+//! A change applies a rule to the latest version, writes the result by compare-and-swap, and starts again
+//! after a conflict. So without `If-Match` the last writer wins, per field.
 
 use super::{Answer, Broker, Refusal, refusal_of_change};
 use crate::base::ids::Generation;
 use crate::base::rules::{Rule, rule_on};
 use crate::metadata::{ChangeError, Draft};
 use crate::protocol::record::{Record, RecordKey, State, Value};
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt as _, join_all};
+use std::slice::from_ref;
 use std::sync::Arc;
 
 /// How many attempts a change has before the client is told to try again later.
@@ -25,15 +31,88 @@ pub(crate) enum Step {
     Write(Draft),
 }
 
+/// Decides what becomes of a record's latest version. It may be called several times for one change.
+pub(crate) trait ChangeRule: FnMut(Option<&Arc<Record>>) -> Answer<Step> + Send {}
+
+impl<F: FnMut(Option<&Arc<Record>>) -> Answer<Step> + Send> ChangeRule for F {}
+
 impl Broker {
-    /// Changes a record by a rule, which gets the latest version, or `None` if there never was one. A
-    /// refusal of the rule is returned, unless an earlier attempt may have succeeded: then the outcome is
-    /// unknown. `Step::Keep` is accepted only after a majority of the record's homes has confirmed the
-    /// version, as this node's copy may be outdated.
+    /// Judges a request by this node's copies of the records under `keys`. If `judge` refuses, the copies are
+    /// brought up to date and it judges once more.
+    ///
+    /// # Errors
+    /// The second refusal; `NotEnoughReplicas` when the homes have to be asked and no majority answers.
+    pub(crate) async fn look_up<T>(
+        &self,
+        keys: &[RecordKey],
+        judge: impl Fn() -> Answer<T> + Send,
+    ) -> Answer<T> {
+        self.refresh(keys).await?;
+        if let Ok(found) = judge() {
+            return Ok(found);
+        }
+        self.confirm_all(keys).await?;
+        judge()
+    }
+
+    /// The live record under a key; the refusal `missing` if its homes have none either.
+    pub(crate) async fn find(&self, key: &RecordKey, missing: Refusal) -> Answer<Arc<Record>> {
+        self.look_up(from_ref(key), || self.catalog.live(key).ok_or_else(|| missing.clone())).await
+    }
+
+    /// Brings this node's copy of a record up to the latest decided version.
+    pub(crate) async fn confirm(&self, key: &RecordKey) -> Answer<()> {
+        // Boxed: few requests get here, and all would carry the size of this future.
+        self.registers.confirm(key).boxed().await.map_err(|error| refusal_of_change(&error))
+    }
+
+    /// Brings this node's copies of several records up to their latest decided versions.
+    pub(crate) async fn confirm_all(&self, keys: &[RecordKey]) -> Answer<()> {
+        for key in keys {
+            self.confirm(key).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks for those records of which this node may have missed a revocation; usually for none.
+    pub(crate) async fn refresh(&self, keys: &[RecordKey]) -> Answer<()> {
+        for key in keys {
+            self.registers.ensure(key).await.map_err(|error| refusal_of_change(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Changes a record by a rule, which gets the latest version, or `None` if there never was one. A refusal
+    /// of the rule and `Step::Keep` stand only after the record's homes have confirmed the version. If an
+    /// earlier attempt may have succeeded, a refusal becomes an unknown outcome.
     pub(crate) async fn alter(
         &self,
         key: &RecordKey,
-        mut rule: impl FnMut(Option<&Arc<Record>>) -> Answer<Step> + Send,
+        rule: impl ChangeRule,
+    ) -> Answer<Arc<Record>> {
+        self.alter_with(key, &[], rule).await
+    }
+
+    /// [`Self::alter`] for a rule that also reads the records under `related`.
+    pub(crate) async fn alter_with(
+        &self,
+        key: &RecordKey,
+        related: &[RecordKey],
+        mut rule: impl ChangeRule,
+    ) -> Answer<Arc<Record>> {
+        self.refresh(related).await?;
+        if is_live(self.catalog.get(key).as_ref()) {
+            self.refresh(from_ref(key)).await?;
+        }
+        // Behind `dyn`, the loop is compiled once and not for each rule.
+        self.apply(key, related, &mut rule).boxed().await
+    }
+
+    async fn apply(
+        &self,
+        key: &RecordKey,
+        mut unconfirmed: &[RecordKey],
+        rule: &mut dyn ChangeRule,
     ) -> Answer<Arc<Record>> {
         let mut overtaken: Option<(ChangeError, Generation)> = None;
         let first = self.catalog.get(key);
@@ -46,12 +125,16 @@ impl Broker {
                 (Ok(Step::Keep(record)), Some((error, made))) if record.generation != *made => {
                     return Err(refusal_of_change(error));
                 }
-                (Ok(Step::Keep(record)), _) if is_sure => return Ok(record),
-                (Ok(Step::Keep(_)), _) => {
+                (Ok(Step::Keep(_)), _) | (Err(_), None) if !is_sure => {
                     self.confirm(key).await?;
                     is_sure = true;
                     continue;
                 }
+                (Err(_), None) if !unconfirmed.is_empty() => {
+                    self.confirm_all(std::mem::take(&mut unconfirmed)).await?;
+                    continue;
+                }
+                (Ok(Step::Keep(record)), _) => return Ok(record),
                 // It may have been created before, and deleted since: it is not created again.
                 (Ok(Step::Write(_)), Some((error, _))) if !is_live(latest.as_ref()) => {
                     return Err(refusal_of_change(error));
