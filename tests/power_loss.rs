@@ -44,7 +44,11 @@ impl Load {
         for body in &bodies {
             self.history.note(Event::Sending { body: body.clone() });
         }
-        let sent = self.broker.send(&self.caller, QUEUE, messages, Durability::Quorum, None).await;
+        let sent = self
+            .broker
+            .messages
+            .send(&self.caller, QUEUE, messages, Durability::Quorum, None)
+            .await;
         let results = sent.map(|r| r.into_iter().map(|r| r.status).collect());
         let statuses: Vec<SendStatus> = results.unwrap_or_default();
         for (body, status) in bodies.into_iter().zip(statuses) {
@@ -72,7 +76,7 @@ impl Load {
         };
         let message = vec![OutgoingMessage::of(Body::Text(body.clone()))];
         let (by, durability) = (&self.caller, Durability::Quorum);
-        let sent = self.broker.send(by, QUEUE, message, durability, Some(&key)).await;
+        let sent = self.broker.messages.send(by, QUEUE, message, durability, Some(&key)).await;
         if let Ok(results) = sent
             && matches!(results[0].status, SendStatus::Stored { .. })
         {
@@ -85,7 +89,7 @@ impl Load {
         self.history.note(Event::Sending { body: body.clone() });
         let message = vec![OutgoingMessage::of(Body::Text(body.clone()))];
         let (by, durability) = (&self.caller, Durability::Quorum);
-        let sent = self.broker.publish(by, TOPIC, message, durability, false, None).await;
+        let sent = self.broker.messages.publish(by, TOPIC, message, durability, false, None).await;
         if let Ok(results) = sent
             && matches!(results[0].result.status, SendStatus::Stored { .. })
         {
@@ -112,7 +116,8 @@ impl Load {
             wait_seconds,
             ..ReceiveRequest::default()
         };
-        let got = self.broker.receive(&self.caller, Source::Queue(QUEUE), request, || {}).await;
+        let got =
+            self.broker.messages.receive(&self.caller, Source::Queue(QUEUE), request, || {}).await;
         let got = got.unwrap_or_default();
         for message in &got {
             let (body, fence) = (text(&message.content.body), message.fence);
@@ -128,7 +133,8 @@ impl Load {
         }
         let receipt = message.receipt.clone().unwrap();
         let settlements = vec![Settlement::new(receipt, action)];
-        let verdicts = self.broker.settle(&self.caller, Source::Queue(QUEUE), settlements).await;
+        let verdicts =
+            self.broker.messages.settle(&self.caller, Source::Queue(QUEUE), settlements).await;
         if action != Action::Ack {
             return;
         }
@@ -183,11 +189,15 @@ impl Load {
             if !is_empty {
                 continue;
             }
-            let redriven =
-                self.broker.redrive(&self.caller, Source::Queue(QUEUE), 1_000).await.unwrap();
+            let redriven = self
+                .broker
+                .messages
+                .redrive(&self.caller, Source::Queue(QUEUE), 1_000)
+                .await
+                .unwrap();
             // A message that failed too often becomes a dead letter, which can be redriven, a moment later.
-            let queue = self.broker.get_queue(&self.caller, QUEUE).await.unwrap();
-            is_left = self.broker.queue_stats(&queue).await.unwrap().dead > 0;
+            let queue = self.broker.objects.get_queue(&self.caller, QUEUE).await.unwrap();
+            is_left = self.broker.messages.queue_stats(&queue).await.unwrap().dead > 0;
             if redriven.moved == 0 && !waits && !is_left {
                 return;
             }
@@ -196,7 +206,8 @@ impl Load {
 }
 
 async fn caller(broker: &Broker, token: &str) -> Caller {
-    let caller = broker.authenticate_bearer(token, HERE).await.expect("the session survived");
+    let caller =
+        broker.access.authenticate_bearer(token, HERE).await.expect("the session survived");
     assert!(matches!(caller.credential, Credential::Session { .. }));
     caller
 }
@@ -215,19 +226,19 @@ async fn run(seed: u64) -> Verdict {
         last = node.boot();
         let broker = node.broker().clone();
         if life == 0 {
-            broker.register(None, HERE, "alice", PASSWORD).await.unwrap();
-            let session = broker.log_in("alice", PASSWORD, 3_600, HERE).await.unwrap();
+            broker.access.register(None, HERE, "alice", PASSWORD).await.unwrap();
+            let session = broker.access.log_in("alice", PASSWORD, 3_600, HERE).await.unwrap();
             token = session.token.as_str().to_owned();
             let who = caller(&broker, &token).await;
             // Some messages become dead letters, and are redriven at the end.
             let mortal = QueueChange { max_failures: Some(2), ..QueueChange::default() };
-            broker.put_queue(&who, QUEUE, mortal).await.unwrap();
-            broker.put_topic(&who, TOPIC, TopicChange::default()).await.unwrap();
+            broker.objects.put_queue(&who, QUEUE, mortal).await.unwrap();
+            broker.objects.put_topic(&who, TOPIC, TopicChange::default()).await.unwrap();
             let link = SubscriptionChange {
                 deliver_to: Some(QUEUE.to_owned()),
                 ..SubscriptionChange::default()
             };
-            broker.put_subscription(&who, TOPIC, "link", &link).await.unwrap();
+            broker.objects.put_subscription(&who, TOPIC, "link", &link).await.unwrap();
         }
         let who = caller(&broker, &token).await;
         let mut clients = tokio::task::JoinSet::new();
@@ -301,10 +312,10 @@ async fn r6_nothing_is_answered_while_the_fsync_does_not_return() {
     let (disk, clock) = (FaultDisk::new(), HandClock::new());
     let node = start(&disk, &clock).await;
     let broker = node.broker().clone();
-    broker.register(None, HERE, "alice", PASSWORD).await.unwrap();
-    let session = broker.log_in("alice", PASSWORD, 3_600, HERE).await.unwrap();
+    broker.access.register(None, HERE, "alice", PASSWORD).await.unwrap();
+    let session = broker.access.log_in("alice", PASSWORD, 3_600, HERE).await.unwrap();
     let who = caller(&broker, session.token.as_str()).await;
-    broker.put_queue(&who, QUEUE, QueueChange::default()).await.unwrap();
+    broker.objects.put_queue(&who, QUEUE, QueueChange::default()).await.unwrap();
     let history = Arc::new(History::default());
     let load = Load {
         broker: broker.clone(),
@@ -323,11 +334,11 @@ async fn r6_nothing_is_answered_while_the_fsync_does_not_return() {
     none("a receive", tokio::time::timeout(wait, receive).await.is_ok());
     let ack = load.settle(&held[0], Action::Ack);
     none("an ack", tokio::time::timeout(wait, ack).await.is_ok());
-    let create = broker.put_queue(&who, "other", QueueChange::default());
+    let create = broker.objects.put_queue(&who, "other", QueueChange::default());
     none("a creation", tokio::time::timeout(wait, create).await.is_ok());
-    let login = broker.log_in("alice", PASSWORD, 3_600, HERE);
+    let login = broker.access.log_in("alice", PASSWORD, 3_600, HERE);
     none("a login", tokio::time::timeout(wait, login).await.is_ok());
-    let logout = broker.log_out_current(&who);
+    let logout = broker.access.log_out_current(&who);
     none("a logout", tokio::time::timeout(wait, logout).await.is_ok());
     disk.release_sync();
     node.stop().await;

@@ -108,9 +108,11 @@ pub(super) async fn identify(request: &Request, here: &Here) -> Result<Option<Ca
     };
     let broker = &here.app.broker;
     let checked = match credentials {
-        Some(Credentials::Bearer(token)) => broker.authenticate_bearer(&token, here.origin()).await,
+        Some(Credentials::Bearer(token)) => {
+            broker.access.authenticate_bearer(&token, here.origin()).await
+        }
         Some(Credentials::Basic { name, password }) => {
-            broker.authenticate_basic(&name, &password, here.origin()).await
+            broker.access.authenticate_basic(&name, &password, here.origin()).await
         }
         None => Err(Refusal::Unauthenticated),
     };

@@ -99,8 +99,11 @@ fn a_message_is_due_by_a_delay_or_at_a_time() {
 fn bodies_reach_the_broker_as_they_were_sent() {
     let body = r#"{"messages": [{"body": "é"}, {"body_base64": "AP8="}]}"#;
     let request = decode::<SendRequest>(body.as_bytes()).unwrap();
-    let bodies: Vec<_> =
-        request.messages.into_iter().map(|m| broker::OutgoingMessage::from(m).body).collect();
+    let bodies: Vec<_> = request
+        .messages
+        .into_iter()
+        .map(|m| broker::OutgoingMessage::from(m).content.body)
+        .collect();
     let binary = broker::Body::Binary(bytes::Bytes::from_static(&[0, 255]));
     assert_eq!(bodies, [broker::Body::Text("é".into()), binary]);
 }

@@ -35,7 +35,7 @@ impl Starting {
     }
 
     /// Lets the API through from now on.
-    pub fn rise(&self, api: App) {
+    pub fn serve(&self, api: App) {
         // A second call changes nothing.
         let _ = self.behind.set(api);
     }
@@ -102,14 +102,14 @@ mod tests {
     #[tokio::test]
     async fn until_the_api_is_there_it_says_that_the_node_is_starting_and_why() {
         let (_ready, watched) = watch::channel(Readiness::Starting("b:1 does not answer".into()));
-        let curtain = Arc::new(Starting {
+        let starting = Arc::new(Starting {
             node: NodeId(7),
             ready: watched,
             metrics: Arc::new(|| "up 1\n".to_owned()),
             rng: Arc::new(SystemRng),
             behind: OnceLock::new(),
         });
-        let app = curtain.app();
+        let app = starting.app();
         for path in ["/readyz", "/v1/queues", "/nothing"] {
             let (status, body) = ask(&app, path).await;
             assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
@@ -119,7 +119,7 @@ mod tests {
         }
         assert_eq!(ask(&app, "/livez").await.0, StatusCode::OK);
         assert_eq!(ask(&app, "/metrics").await.1, "up 1\n");
-        curtain.rise(App::from(poem::endpoint::make_sync(|_| Response::from("open")).boxed()));
+        starting.serve(App::from(poem::endpoint::make_sync(|_| Response::from("open")).boxed()));
         assert_eq!(ask(&app, "/readyz").await, (StatusCode::OK, "open".to_owned()));
     }
 }

@@ -5,18 +5,26 @@ pub(super) mod layout_changes;
 pub(super) mod resting;
 pub(super) mod stepping_back;
 
-use super::{Answer, Broker, Caller, Page};
+use super::access::Access;
+use super::{Answer, BrokerParts, Caller, Page};
 use crate::base::ids::NodeId;
 use crate::base::names::Zone;
+use crate::base::seams::Rng;
 use crate::layout::members::Layout;
 use crate::layout::seats::Seats;
 use crate::membership::{Ailments, Member, Members};
+use crate::metadata::{Catalog, Registers};
+use crate::replication::operations::Operations;
 use crate::replication::operations::stats::Lacking;
-use crate::telemetry::roster::WorkerState;
+use crate::replication::quorum::coordinator::Coordinator;
+use crate::replication::repair::Repairer;
+use crate::telemetry::roster::{Roster, WorkerState};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// What a broker knows of its cluster.
+#[derive(Clone)]
 pub struct ClusterParts {
     /// This node.
     pub node: NodeId,
@@ -94,13 +102,40 @@ pub enum Liveness {
     Dead,
 }
 
-impl Broker {
+/// Reports on the cluster's members, and orders and carries out changes of the layout.
+pub struct ClusterControl {
+    access: Arc<Access>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    coordinator: Arc<Coordinator>,
+    operations: Arc<Operations>,
+    repairer: Arc<Repairer>,
+    rng: Arc<dyn Rng>,
+    roster: Arc<Roster>,
+    cluster: ClusterParts,
+}
+
+impl ClusterControl {
+    pub(super) fn new(parts: &BrokerParts, access: &Arc<Access>) -> Self {
+        Self {
+            access: access.clone(),
+            catalog: parts.registers.catalog().clone(),
+            registers: parts.registers.clone(),
+            coordinator: parts.replication.coordinator.clone(),
+            operations: parts.replication.operations.clone(),
+            repairer: parts.replication.repairer.clone(),
+            rng: parts.rng.clone(),
+            roster: parts.roster.clone(),
+            cluster: parts.cluster.clone(),
+        }
+    }
+
     /// The workers of this node, by name, for administrators.
     ///
     /// # Errors
     /// `Forbidden`.
     pub async fn list_workers(&self, by: &Caller) -> Answer<Page<(String, WorkerState)>> {
-        self.confirm_admin(by).await?;
+        self.access.confirm_admin(by).await?;
         Ok(Page { items: self.roster.all(), next: None })
     }
 
@@ -120,7 +155,7 @@ impl Broker {
     /// The cluster as this node sees it.
     ///
     /// Any user may read it, as it names no users, queues or topics.
-    pub async fn cluster(&self) -> ClusterState {
+    pub async fn state(&self) -> ClusterState {
         let parts = &self.cluster;
         let counted = self.operations.streams_by_member().await;
         let mut gossip = parts.members.borrow().clone();

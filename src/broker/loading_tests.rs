@@ -26,7 +26,8 @@ fn named(n: usize) -> String {
 async fn send(broker: &Arc<Broker>, by: &Caller, queue: &str, text: String, delay: i32) -> String {
     let due = if delay > 0 { Due::After(delay) } else { Due::Default };
     let message = OutgoingMessage { due, ..OutgoingMessage::of(Body::Text(text)) };
-    let sent = broker.send(by, queue, vec![message], Durability::Quorum, None).await.unwrap();
+    let sent =
+        broker.messages.send(by, queue, vec![message], Durability::Quorum, None).await.unwrap();
     match &sent[0].status {
         SendStatus::Stored { id, .. } => id.clone(),
         other => panic!("{other:?}"),
@@ -36,7 +37,7 @@ async fn send(broker: &Arc<Broker>, by: &Caller, queue: &str, text: String, dela
 async fn receive(broker: &Broker, by: &Caller, queue: &str, wait_seconds: i32) -> Vec<String> {
     let request =
         ReceiveRequest { max_messages: 100, auto_ack: true, wait_seconds, ..Default::default() };
-    let messages = broker.receive(by, Source::Queue(queue), request, || {}).await.unwrap();
+    let messages = broker.messages.receive(by, Source::Queue(queue), request, || {}).await.unwrap();
     let text = |body: Body| match body {
         Body::Text(text) => text,
         Body::Binary(_) => panic!("no text"),
@@ -49,7 +50,7 @@ async fn streams_that_are_let_go_while_they_are_used_lose_and_repeat_nothing() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     for n in 0..QUEUES {
-        broker.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
     }
     let tasks: Vec<_> = (0..QUEUES * 2)
         .map(|task| {
@@ -93,13 +94,13 @@ async fn a_receiver_keeps_its_stream_and_hears_of_what_comes() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     for n in 0..QUEUES {
-        broker.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
     }
     let waiting = {
         let (broker, ana) = (broker.clone(), ana.clone());
         tokio::spawn(async move { receive(&broker, &ana, &named(0), 20).await })
     };
-    while broker.operations.waiting() == 0 {
+    while broker.messages.operations.waiting() == 0 {
         tokio::task::yield_now().await;
     }
     for _ in 0..4 {
@@ -116,7 +117,7 @@ async fn what_was_delayed_and_let_go_comes_when_it_is_due() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     for n in 0..QUEUES {
-        broker.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
     }
     send(&broker, &ana, &named(0), "later".to_owned(), 60).await;
     for _ in 0..4 {
@@ -124,8 +125,8 @@ async fn what_was_delayed_and_let_go_comes_when_it_is_due() {
             send(&broker, &ana, &named(n), "other".to_owned(), 0).await;
         }
     }
-    let record = broker.catalog.queue(&QueueName::parse(&named(0)).unwrap()).unwrap();
-    let replica = broker.coordinator.replica().clone();
+    let record = broker.records.catalog.queue(&QueueName::parse(&named(0)).unwrap()).unwrap();
+    let replica = broker.messages.coordinator.replica().clone();
     assert_eq!(replica.count_loaded(record.generation), None, "it was let go");
     clock.advance_ms(61_000);
     let lapses = tokio::spawn(replica.lapses().clone().run());
@@ -142,15 +143,15 @@ async fn r6_what_was_decided_and_let_go_is_on_the_disk_before_the_disk_is_asked(
     let ana = user(&broker, "ana").await;
     let mut generations = Vec::new();
     for n in 0..QUEUES {
-        broker.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
         let name = QueueName::parse(&named(n)).unwrap();
-        generations.push(broker.catalog.queue(&name).unwrap().generation);
+        generations.push(broker.records.catalog.queue(&name).unwrap().generation);
     }
     let id = send(&broker, &ana, &named(0), "leased".to_owned(), 0).await;
     let Some(MessageId::At(place)) = MessageId::parse(&id, generations[0]) else { panic!("{id}") };
-    let record = broker.catalog.queue(&QueueName::parse(&named(0)).unwrap()).unwrap();
-    let stream = broker.live_stream(&record).unwrap();
-    let replica = broker.coordinator.replica().clone();
+    let record = broker.records.catalog.queue(&QueueName::parse(&named(0)).unwrap()).unwrap();
+    let stream = broker.objects.live_stream(&record).unwrap();
+    let replica = broker.messages.coordinator.replica().clone();
     // Keeps the disk busy for a while.
     let row = |n: u8| RowOp::Put {
         table: Table::Messages,

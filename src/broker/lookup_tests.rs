@@ -26,15 +26,15 @@ async fn r41_a_name_that_was_made_anew_elsewhere_is_not_said_to_be_gone() {
     user(&broker, "ana").await;
     let (name, sealed) = (QueueName::parse("q").unwrap(), op::ReplicaRefusal::Sealed);
     let address = Address::Queue(name.clone());
-    assert_eq!(broker.refusal_of(&address, sealed).await, Refusal::QueueNotFound);
+    assert_eq!(broker.messages.refusal_of(&address, sealed).await, Refusal::QueueNotFound);
     nodes.keep_news_from(MEMBERS[0]);
     let (key, draft) = queue("q");
     other.change(key, 0, draft).await.unwrap();
-    assert!(broker.catalog.queue(&name).is_none(), "it has not heard of it");
-    assert_eq!(broker.refusal_of(&address, sealed).await, CHANGED);
+    assert!(broker.records.catalog.queue(&name).is_none(), "it has not heard of it");
+    assert_eq!(broker.messages.refusal_of(&address, sealed).await, CHANGED);
     nodes.stop(MEMBERS[1]);
     let unknown = Address::Queue(QueueName::parse("p").unwrap());
-    assert_eq!(broker.refusal_of(&unknown, sealed).await, CHANGED, "nobody can tell");
+    assert_eq!(broker.messages.refusal_of(&unknown, sealed).await, CHANGED, "nobody can tell");
 }
 
 /// From now on this node learns of nothing that is decided elsewhere.
@@ -50,14 +50,18 @@ async fn r41_that_nothing_is_to_be_changed_is_asked_of_the_homes() {
     let nodes = Nodes::default();
     let (broker, other) = (broker_among(&nodes), nodes.start(MEMBERS[1]));
     let (key, draft) = queue("q");
-    broker.registers.change(key.clone(), 0, draft.clone()).await.unwrap();
+    broker.records.registers.change(key.clone(), 0, draft.clone()).await.unwrap();
     other.confirm(&key).await.unwrap();
     let first = keep_in_the_dark(&nodes, &other, &key);
     let Value::Queue(mut paused) = first.value.clone() else { unreachable!() };
     paused.config.paused = true;
     let next = Draft { value: Value::Queue(paused), ..draft.clone() };
     other.change(key.clone(), first.version, next).await.unwrap();
-    assert_eq!(broker.catalog.get(&key).unwrap().version, first.version, "it is in the dark");
+    assert_eq!(
+        broker.records.catalog.get(&key).unwrap().version,
+        first.version,
+        "it is in the dark"
+    );
     let resume = |latest: Option<&Arc<Record>>| {
         let latest = latest.unwrap();
         let mut next = latest.queue().unwrap().clone();
@@ -66,7 +70,7 @@ async fn r41_that_nothing_is_to_be_changed_is_asked_of_the_homes() {
         }
         Ok(Step::Write(Draft { value: Value::Queue(next), ..draft.clone() }))
     };
-    broker.alter(&key, resume).await.unwrap();
+    broker.records.alter(&key, resume).await.unwrap();
     other.confirm(&key).await.unwrap();
     assert!(!other.catalog().get(&key).unwrap().queue().unwrap().config.paused);
 }
@@ -77,10 +81,10 @@ async fn r40_a_change_of_grants_drops_none_of_a_user_of_whom_it_has_not_heard() 
     let nodes = Nodes::default();
     let (broker, _other) = (broker_among(&nodes), nodes.start(MEMBERS[1]));
     let root = user(&broker, "root").await;
-    broker.put_queue(&root, "q", QueueChange::default()).await.unwrap();
+    broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
     let key = RecordKey::new(Kind::Queue, "q");
     let unheard = Grantee::User(UserId([7; 16]));
-    let latest = broker.catalog.get(&key).unwrap();
+    let latest = broker.records.catalog.get(&key).unwrap();
     let mut granted = latest.queue().unwrap().clone();
     let grant = Grant {
         rights: [Right::Send].into(),
@@ -91,9 +95,9 @@ async fn r40_a_change_of_grants_drops_none_of_a_user_of_whom_it_has_not_heard() 
     granted.grants.insert(unheard, grant);
     let next =
         Draft { generation: latest.generation, state: State::Live, value: Value::Queue(granted) };
-    broker.registers.change(key.clone(), latest.version, next).await.unwrap();
-    broker.put_grant(&root, "q", "*", [Right::Send]).await.unwrap();
-    let grants = broker.catalog.get(&key).unwrap().queue().unwrap().grants.clone();
+    broker.records.registers.change(key.clone(), latest.version, next).await.unwrap();
+    broker.objects.put_grant(&root, "q", "*", [Right::Send]).await.unwrap();
+    let grants = broker.records.catalog.get(&key).unwrap().queue().unwrap().grants.clone();
     assert!(grants.len() == 2 && grants.contains_key(&unheard), "{grants:?}");
 }
 
@@ -104,7 +108,7 @@ async fn f21_no_user_is_deleted_by_a_node_that_cannot_ask_what_they_own() {
     let (broker, other) = (broker_among(&nodes), nodes.start(MEMBERS[1]));
     let root = user(&broker, "root").await;
     let eva = user(&broker, "eva").await;
-    assert!(broker.registers.fresh_within(REGISTER_TIME).await);
+    assert!(broker.records.registers.fresh_within(REGISTER_TIME).await);
     let eva_key = RecordKey::new(Kind::User, "eva");
     other.confirm(&eva_key).await.unwrap();
     keep_in_the_dark(&nodes, &other, &eva_key);
@@ -112,7 +116,7 @@ async fn f21_no_user_is_deleted_by_a_node_that_cannot_ask_what_they_own() {
     let Value::Queue(mut owned) = draft.value.clone() else { unreachable!() };
     owned.owner = eva.user;
     other.change(key, 0, Draft { value: Value::Queue(owned), ..draft }).await.unwrap();
-    let deleted = broker.delete_user(&root, "eva", Owned::Refuse, None).await;
+    let deleted = broker.objects.delete_user(&root, "eva", Owned::Refuse, None).await;
     assert_eq!(deleted, Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored }));
     other.confirm(&eva_key).await.unwrap();
     assert!(other.catalog().live(&eva_key).is_some());
@@ -126,10 +130,10 @@ async fn r41_a_topic_is_gone_when_its_homes_say_so_and_not_its_replicas() {
     let (broker, other) = (broker_among(&nodes), nodes.start(MEMBERS[1]));
     let (key, draft) = queue("q");
     let made = other.change(key.clone(), 0, draft.clone()).await.unwrap();
-    broker.confirm(&key).await.unwrap();
+    broker.records.confirm(&key).await.unwrap();
     let told = async || {
         let sealed: Result<(), _> = Err(op::ReplicaRefusal::Sealed);
-        broker.or_refusal_of_topic(made.generation, sealed).await
+        broker.objects.or_refusal_of_topic(made.generation, sealed).await
     };
     assert_eq!(told().await, Err(CHANGED));
     nodes.keep_news_from(MEMBERS[0]);
@@ -144,23 +148,23 @@ async fn refused_by_outdated_copies() -> Vec<&'static str> {
     let nodes = Nodes::default();
     let (here, there) = (broker_among(&nodes), broker_at(&nodes, MEMBERS[1]));
     let (root, eva) = (user(&here, "root").await, user(&here, "eva").await);
-    here.put_queue(&root, "old", QueueChange::default()).await.unwrap();
-    assert!(there.registers.hears_within(10 * REGISTER_TIME).await);
+    here.objects.put_queue(&root, "old", QueueChange::default()).await.unwrap();
+    assert!(there.records.registers.hears_within(10 * REGISTER_TIME).await);
     nodes.keep_news_from(MEMBERS[0]);
     for name in ["get", "send", "receive", "browse", "update", "delete", "dead", "target"] {
-        there.put_queue(&eva, name, QueueChange::default()).await.unwrap();
+        there.objects.put_queue(&eva, name, QueueChange::default()).await.unwrap();
     }
     for name in ["publish", "subscribe"] {
-        there.put_topic(&eva, name, TopicChange::default()).await.unwrap();
+        there.objects.put_topic(&eva, name, TopicChange::default()).await.unwrap();
     }
     for name in ["login", "grantee", "seen"] {
         user(&there, name).await;
     }
-    let token = there.log_in("eva", PASSWORD, 600, HERE).await.unwrap().token;
-    there.put_grant(&root, "old", "eva", [Right::Send]).await.unwrap();
-    let version = etag(&there.get_queue(&eva, "update").await.unwrap().record);
+    let token = there.access.log_in("eva", PASSWORD, 600, HERE).await.unwrap().token;
+    there.objects.put_grant(&root, "old", "eva", [Right::Send]).await.unwrap();
+    let version = etag(&there.objects.get_queue(&eva, "update").await.unwrap().record);
     let promotion = UserPatch { admin: Some(true), ..UserPatch::default() };
-    there.update_user(&root, "eva", promotion, None).await.unwrap();
+    there.access.update_user(&root, "eva", promotion, None).await.unwrap();
 
     let (one, quorum) = (|| vec![OutgoingMessage::of(Body::Text("a".into()))], Durability::Quorum);
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
@@ -169,24 +173,40 @@ async fn refused_by_outdated_copies() -> Vec<&'static str> {
     let link = SubscriptionChange { deliver_to: Some("target".into()), ..Default::default() };
     let (here, by): (&Broker, _) = (&here, &eva);
     let served: [_; REQUESTS] = [
-        ("token", here.authenticate_bearer(token.as_str(), HERE).await.is_ok()),
-        ("login", here.log_in("login", PASSWORD, 600, HERE).await.is_ok()),
-        ("get", here.get_queue(by, "get").await.is_ok()),
-        ("right", here.get_queue(by, "old").await.is_ok()),
-        ("send", here.send(by, "send", one(), quorum, None).boxed().await.is_ok()),
+        ("token", here.access.authenticate_bearer(token.as_str(), HERE).await.is_ok()),
+        ("login", here.access.log_in("login", PASSWORD, 600, HERE).await.is_ok()),
+        ("get", here.objects.get_queue(by, "get").await.is_ok()),
+        ("right", here.objects.get_queue(by, "old").await.is_ok()),
+        ("send", here.messages.send(by, "send", one(), quorum, None).boxed().await.is_ok()),
         (
             "receive",
-            here.receive(by, Source::Queue("receive"), request, || {}).boxed().await.is_ok(),
+            here.messages
+                .receive(by, Source::Queue("receive"), request, || {})
+                .boxed()
+                .await
+                .is_ok(),
         ),
-        ("browse", here.browse(by, Source::Queue("browse"), None, None, 1).boxed().await.is_ok()),
-        ("update", here.update_queue(by, "update", pause, Some(&version)).await.is_ok()),
-        ("delete", here.delete_queue(by, "delete", Messages::Discard, None).boxed().await.is_ok()),
-        ("dead letters", here.put_queue(by, "new", bury).boxed().await.is_ok()),
-        ("publish", here.publish(by, "publish", one(), quorum, false, None).boxed().await.is_ok()),
-        ("subscribe", here.put_subscription(by, "subscribe", "s", &link).boxed().await.is_ok()),
-        ("grantee", here.put_grant(&root, "old", "grantee", [Right::Send]).await.is_ok()),
-        ("user", here.get_user(&root, "seen").await.is_ok()),
-        ("role", here.list_users(by, "", None, 1).await.is_ok()),
+        (
+            "browse",
+            here.messages.browse(by, Source::Queue("browse"), None, None, 1).boxed().await.is_ok(),
+        ),
+        ("update", here.objects.update_queue(by, "update", pause, Some(&version)).await.is_ok()),
+        (
+            "delete",
+            here.objects.delete_queue(by, "delete", Messages::Discard, None).boxed().await.is_ok(),
+        ),
+        ("dead letters", here.objects.put_queue(by, "new", bury).boxed().await.is_ok()),
+        (
+            "publish",
+            here.messages.publish(by, "publish", one(), quorum, false, None).boxed().await.is_ok(),
+        ),
+        (
+            "subscribe",
+            here.objects.put_subscription(by, "subscribe", "s", &link).boxed().await.is_ok(),
+        ),
+        ("grantee", here.objects.put_grant(&root, "old", "grantee", [Right::Send]).await.is_ok()),
+        ("user", here.access.get_user(&root, "seen").await.is_ok()),
+        ("role", here.access.list_users(by, "", None, 1).await.is_ok()),
     ];
     served.into_iter().filter(|(_, is_served)| !is_served).map(|(name, _)| name).collect()
 }

@@ -43,29 +43,25 @@ pub use objects::subscriptions::SubscriptionChange;
 pub use objects::topics::TopicChange;
 pub use refusal::{Difference, Fault, Outcome, Refusal};
 
-use crate::base::ids::{ApiKeyId, Generation, SessionId, UserId};
-use crate::base::limits;
+use crate::base::ids::{ApiKeyId, SessionId, UserId};
 use crate::base::names::UserName;
 use crate::base::seams::{Clock, Rng};
-use crate::metadata::{Catalog, ChangeError, Registers};
+use crate::metadata::{ChangeError, Registers};
 use crate::protocol::record::{Record, RecordKey, Right};
 use crate::replication::Replication;
-use crate::replication::maintenance::Maintenance;
-use crate::replication::operations::Operations;
-use crate::replication::quorum::coordinator::Coordinator;
-use crate::replication::repair::Repairer;
 use crate::security::{Keys, Passwords, ReceiptSealer};
 use crate::telemetry::roster::Roster;
-use access::password_cache::BasicCache;
-use access::rate_limits::Rates;
+use access::Access;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cluster::ClusterParts;
+use cluster::{ClusterControl, ClusterParts};
+use messages::Messaging;
+use objects::Objects;
+use records::Records;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
-use tokio::sync::Notify;
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// What an operation of the broker answers.
@@ -87,7 +83,7 @@ pub struct BrokerParts {
     /// The cluster's keys.
     pub keys: Arc<Keys>,
     /// Hashes passwords, at the configured cost.
-    pub passwords: Passwords,
+    pub passwords: Arc<Passwords>,
     /// The machine's clocks.
     pub clock: Arc<dyn Clock>,
     /// Entropy.
@@ -95,7 +91,7 @@ pub struct BrokerParts {
     /// The node's part in the replication of streams.
     pub replication: Replication,
     /// Seals receipts.
-    pub receipts: ReceiptSealer,
+    pub receipts: Arc<ReceiptSealer>,
     /// Cancelled when the node stops: waits end early.
     pub stopping: CancellationToken,
     /// This node's identity, and its view of the cluster.
@@ -106,77 +102,37 @@ pub struct BrokerParts {
     pub settings: BrokerSettings,
 }
 
-/// The product's rules. Cheap to share by `Arc`.
+/// The product's rules, in parts. Each part uses only those before it.
 pub struct Broker {
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) registers: Arc<Registers>,
-    pub(crate) keys: Arc<Keys>,
-    pub(crate) passwords: Passwords,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) rng: Arc<dyn Rng>,
-    pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) operations: Arc<Operations>,
-    repairer: Arc<Repairer>,
-    maintenance: Arc<Maintenance>,
-    pub(crate) settings: BrokerSettings,
-    cluster: ClusterParts,
-    roster: Arc<Roster>,
-    receipts: ReceiptSealer,
-    stopping: CancellationToken,
-    /// Wakes the deletion worker when there is something to delete.
-    deletions: Notify,
-    /// Deleted streams whose rows are still to be dropped from this node's disk.
-    dropped: Mutex<BTreeSet<Generation>>,
-    basic: BasicCache,
-    crowded: access::sessions::Crowded,
-    /// The leases of pushed messages, whose consumers are notified when one is settled.
-    consumers: messages::consumers::LeaseHolders,
-    /// Failed logins, by user name, existing or not.
-    failures: Rates<UserName>,
-    /// Passwords checked, by address.
-    logins: Rates<IpAddr>,
-    /// Registrations, by address.
-    registrations: Rates<IpAddr>,
-    /// Held during changes that may remove the last administrator or make the first one: two administrators
-    /// that remove each other at once must not both succeed.
-    admins: tokio::sync::Mutex<()>,
-    missed: access::absent::Missed,
-    /// Since when this node has found no administrator in the cluster, on the boot-time clock, in ms.
-    uncrowned_ms: Mutex<Option<u64>>,
+    /// Tests arrange records that no request would leave.
+    #[cfg(test)]
+    records: Arc<Records>,
+    /// Users, credentials and rights.
+    pub access: Arc<Access>,
+    /// Queues, topics and subscriptions.
+    pub objects: Arc<Objects>,
+    /// Sending, receiving and settling.
+    pub messages: Arc<Messaging>,
+    /// Members and the layout.
+    pub cluster: Arc<ClusterControl>,
 }
 
 impl Broker {
-    /// Puts a broker together.
+    /// Builds each part on those before it.
     #[must_use]
-    pub fn new(parts: BrokerParts) -> Self {
-        let basic = BasicCache::new(&*parts.rng);
+    pub fn new(parts: &BrokerParts) -> Self {
+        let records = Arc::new(Records::new(parts));
+        let access = Arc::new(Access::new(parts, &records));
+        let objects = Arc::new(Objects::new(parts, &records, &access));
+        let messages = Arc::new(Messaging::new(parts, &records, &access, &objects));
+        let cluster = Arc::new(ClusterControl::new(parts, &access));
         Self {
-            catalog: Arc::clone(parts.registers.catalog()),
-            registers: parts.registers,
-            keys: parts.keys,
-            passwords: parts.passwords,
-            clock: parts.clock,
-            rng: parts.rng,
-            coordinator: parts.replication.coordinator,
-            operations: parts.replication.operations,
-            repairer: parts.replication.repairer,
-            maintenance: parts.replication.maintenance,
-            settings: parts.settings,
-            cluster: parts.cluster,
-            roster: parts.roster,
-            receipts: parts.receipts,
-            stopping: parts.stopping,
-            deletions: Notify::new(),
-            dropped: Mutex::default(),
-            basic,
-            crowded: access::sessions::Crowded::default(),
-            consumers: messages::consumers::LeaseHolders::default(),
-            failures: Rates::new(limits::FAILED_LOGINS_PER_MINUTE),
-            logins: Rates::new(limits::LOGINS_PER_MINUTE),
-            registrations: Rates::new(limits::REGISTRATIONS_PER_MINUTE),
-            admins: tokio::sync::Mutex::new(()),
-            missed: access::absent::Missed::default(),
-            uncrowned_ms: Mutex::default(),
+            #[cfg(test)]
+            records,
+            access,
+            objects,
+            messages,
+            cluster,
         }
     }
 }

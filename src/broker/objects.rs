@@ -9,17 +9,25 @@ pub(super) mod settings;
 pub mod subscriptions;
 pub mod topics;
 
+use super::access::Access;
 use super::access::users::user_in_path;
 use super::cursors::{List, page_limit};
 use super::object::Object;
-use super::records::Step;
-use super::{Answer, Broker, Caller, Difference, Entry, Fault, Page, Refusal};
-use crate::base::ids::UserId;
-use crate::metadata::Draft;
+use super::records::{Records, Step};
+use super::{Answer, BrokerParts, Caller, Difference, Entry, Fault, Page, Refusal};
+use crate::base::ids::{Generation, UserId};
+use crate::base::seams::{Clock, Rng};
+use crate::metadata::{Catalog, Draft, Registers};
 use crate::protocol::record::{Kind, Record, RecordKey, Right, State, Value};
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::operations::Operations;
+use crate::replication::quorum::coordinator::{Coordinator, StreamRef};
+use crate::replication::repair::Repairer;
+use crate::security::Keys;
+use std::collections::BTreeSet;
 use std::slice::from_ref;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 /// The object of a live record.
 pub(super) fn live<T: Object>(latest: Option<&Arc<Record>>) -> Answer<(&Arc<Record>, &T)> {
@@ -43,7 +51,44 @@ fn named_queue(name: Option<&str>) -> Option<RecordKey> {
     name.filter(|name| !name.is_empty()).map(|name| RecordKey::new(Kind::Queue, name))
 }
 
-impl Broker {
+/// Creates, changes and deletes queues, topics and subscriptions.
+pub struct Objects {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    coordinator: Arc<Coordinator>,
+    operations: Arc<Operations>,
+    repairer: Arc<Repairer>,
+    keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    stopping: CancellationToken,
+    /// Wakes the deletion worker when there is something to delete.
+    pub(super) deletions: Notify,
+    /// Deleted streams whose rows are still to be dropped from this node's disk.
+    dropped: Mutex<BTreeSet<Generation>>,
+}
+
+impl Objects {
+    pub(super) fn new(parts: &BrokerParts, records: &Arc<Records>, access: &Arc<Access>) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            catalog: parts.registers.catalog().clone(),
+            registers: parts.registers.clone(),
+            coordinator: parts.replication.coordinator.clone(),
+            operations: parts.replication.operations.clone(),
+            repairer: parts.replication.repairer.clone(),
+            keys: parts.keys.clone(),
+            clock: parts.clock.clone(),
+            rng: parts.rng.clone(),
+            stopping: parts.stopping.clone(),
+            deletions: Notify::new(),
+            dropped: Mutex::default(),
+        }
+    }
+
     /// The live object of that name in the path, if `admit` lets the request pass.
     pub(super) async fn object_named<T: Object>(
         &self,
@@ -55,13 +100,13 @@ impl Broker {
             let record = self.catalog.live(&key).ok_or(T::NOT_FOUND)?;
             admit(&record, T::of(&record.value).ok_or(T::NOT_FOUND)?).map(|()| record)
         };
-        let record = self.look_up(from_ref(&key), judge).await?;
+        let record = self.records.look_up(from_ref(&key), judge).await?;
         Ok((key, record))
     }
 
     /// A queue or a topic, for callers with any right on it.
     async fn get_object<T: Object>(&self, by: &Caller, name: &str) -> Answer<Entry<T>> {
-        let admit = |_: &Record, object: &T| self.require_any(by, object);
+        let admit = |_: &Record, object: &T| self.access.require_any(by, object);
         let (key, record) = self.object_named(name, admit).await?;
         entry(&key, record)
     }
@@ -83,15 +128,16 @@ impl Broker {
                 return draft(latest).map(Step::Write);
             }
             // The name of an object that is being deleted stays taken until its record is free.
-            let own =
-                live::<T>(latest).ok().filter(|it| self.require(by, it.1, Right::Manage).is_ok());
+            let own = live::<T>(latest)
+                .ok()
+                .filter(|it| self.access.require(by, it.1, Right::Manage).is_ok());
             let (latest, object) = own.ok_or(Refusal::NameTaken { what: T::WORD })?;
             match compare(object)? {
                 differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
                 differences => Err(Refusal::ConfigDiffers(differences)),
             }
         };
-        let record = self.alter_with(key, related, rule).await?;
+        let record = self.records.alter_with(key, related, rule).await?;
         if created && self.catalog.user_by_id(by.user).is_none() {
             // The owner was deleted meanwhile, and that deletion did not see the new object.
             self.delete_owned::<T>(key, &record).await?;
@@ -148,7 +194,7 @@ impl Broker {
             }
             Ok(Step::Write(self.changed(latest, object.clone().with_owner(to))))
         };
-        match self.alter(key, rule).await {
+        match self.records.alter(key, rule).await {
             Err(refusal) if refusal != T::NOT_FOUND => Err(refusal),
             _ => Ok(()),
         }
@@ -206,7 +252,7 @@ impl Broker {
         limit: usize,
     ) -> Vec<Entry<T>> {
         let may_see = |_: &RecordKey, record: &Record| {
-            T::of(&record.value).is_some_and(|object| !self.rights_on(by, object).is_empty())
+            T::of(&record.value).is_some_and(|object| !self.access.rights_on(by, object).is_empty())
         };
         let found = self.catalog.page(T::KIND, prefix.as_bytes(), after, limit, &may_see);
         found.into_iter().filter_map(|(key, record)| entry(&key, record).ok()).collect()
@@ -226,7 +272,7 @@ impl Broker {
         };
         let owned = T::owned_by(&self.catalog, owner).into_iter().filter(|(key, _)| wanted(key));
         let entries = owned.filter_map(|(key, record)| entry::<T>(&key, record).ok());
-        let visible = entries.filter(|entry| !self.rights_on(by, &entry.value).is_empty());
+        let visible = entries.filter(|entry| !self.access.rights_on(by, &entry.value).is_empty());
         visible.take(limit).collect()
     }
 }

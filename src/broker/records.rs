@@ -7,10 +7,10 @@
 //! A change applies a rule to the latest version, writes the result by compare-and-swap, and starts again
 //! after a conflict. So without `If-Match` the last writer wins, per field.
 
-use super::{Answer, Broker, Refusal, refusal_of_change};
+use super::{Answer, BrokerParts, Refusal, refusal_of_change};
 use crate::base::ids::Generation;
 use crate::base::rules::{Rule, rule_on};
-use crate::metadata::{ChangeError, Draft};
+use crate::metadata::{Catalog, ChangeError, Draft, Registers};
 use crate::protocol::record::{Record, RecordKey, State, Value};
 use futures_util::future::{FutureExt as _, join_all};
 use std::slice::from_ref;
@@ -36,7 +36,17 @@ pub(crate) trait ChangeRule: FnMut(Option<&Arc<Record>>) -> Answer<Step> + Send 
 
 impl<F: FnMut(Option<&Arc<Record>>) -> Answer<Step> + Send> ChangeRule for F {}
 
-impl Broker {
+/// Reads and changes records for the other parts of the broker.
+pub struct Records {
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) registers: Arc<Registers>,
+}
+
+impl Records {
+    pub(super) fn new(parts: &BrokerParts) -> Self {
+        Self { catalog: parts.registers.catalog().clone(), registers: parts.registers.clone() }
+    }
+
     /// Judges a request by this node's copies of the records under `keys`. If `judge` refuses, the copies are
     /// brought up to date and it judges once more.
     ///

@@ -82,16 +82,16 @@ fn asked(config: &QueueConfig) -> QueueChange {
 async fn queue(given: QueueChange) -> (Arc<Broker>, Arc<TestClock>, Caller) {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
-    broker.put_queue(&ana, "q", given).await.unwrap();
+    broker.objects.put_queue(&ana, "q", given).await.unwrap();
     (broker, clock, ana)
 }
 
 async fn set(broker: &Broker, by: &Caller, change: QueueChange) {
-    broker.update_queue(by, "q", change, None).await.unwrap();
+    broker.objects.update_queue(by, "q", change, None).await.unwrap();
 }
 
 async fn send_message(broker: &Broker, by: &Caller, message: OutgoingMessage) -> SendStatus {
-    let sent = broker.send(by, "q", vec![message], Durability::Quorum, None).await;
+    let sent = broker.messages.send(by, "q", vec![message], Durability::Quorum, None).await;
     sent.unwrap().remove(0).status
 }
 
@@ -110,7 +110,7 @@ async fn try_receive(
     by: &Caller,
     request: ReceiveRequest,
 ) -> Answer<Vec<ReceivedMessage>> {
-    broker.receive(by, Source::Queue("q"), request, || {}).await
+    broker.messages.receive(by, Source::Queue("q"), request, || {}).await
 }
 
 async fn receive(broker: &Broker, by: &Caller) -> Vec<ReceivedMessage> {
@@ -126,7 +126,7 @@ async fn dead(broker: &Broker, by: &Caller) -> Vec<ReceivedMessage> {
 async fn settle(broker: &Broker, by: &Caller, message: &ReceivedMessage, action: Action) {
     let receipt = message.receipt.clone().unwrap();
     let settlement = Settlement::new(receipt, action);
-    let verdicts = broker.settle(by, Source::Queue("q"), vec![settlement]).await.unwrap();
+    let verdicts = broker.messages.settle(by, Source::Queue("q"), vec![settlement]).await.unwrap();
     assert!(matches!(verdicts[0], Verdict::Done { .. }), "{:?}", verdicts[0]);
 }
 
@@ -144,10 +144,10 @@ fn texts<'a>(messages: &'a [ReceivedMessage]) -> Vec<&'a str> {
 async fn every_setting_is_kept_as_given_and_matches_what_it_is() {
     for given in ends() {
         let (broker, _, ana) = queue(given.clone()).await;
-        let made = broker.get_queue(&ana, "q").await.unwrap();
+        let made = broker.objects.get_queue(&ana, "q").await.unwrap();
         assert_eq!(asked(&made.value.config), given);
         // A client may put back the settings that a response shows.
-        assert_eq!(broker.put_queue(&ana, "q", given).await.unwrap(), (false, made));
+        assert_eq!(broker.objects.put_queue(&ana, "q", given).await.unwrap(), (false, made));
     }
     assert_eq!(NONE, QueueChange::default());
     assert_eq!(NONE.over(DEFAULTS), DEFAULTS);
@@ -228,12 +228,12 @@ async fn settings_that_exclude_each_other_are_refused_as_they_would_be() {
     let most = QueueChange { backoff_max_seconds: Some(4), ..NONE };
     let fields =
         ["delay_seconds", "retention_seconds", "backoff_min_seconds", "backoff_max_seconds"];
-    let before = broker.get_queue(&ana, "q").await.unwrap();
+    let before = broker.objects.get_queue(&ana, "q").await.unwrap();
     for (change, field) in [delay.clone(), retention, least.clone(), most].into_iter().zip(fields) {
-        let refused = broker.update_queue(&ana, "q", change, None).await.unwrap_err();
+        let refused = broker.objects.update_queue(&ana, "q", change, None).await.unwrap_err();
         assert_eq!(fault(&refused), field);
     }
-    assert_eq!(broker.get_queue(&ana, "q").await.unwrap(), before);
+    assert_eq!(broker.objects.get_queue(&ana, "q").await.unwrap(), before);
     // Each value is accepted with a matching counterpart, and may equal it.
     set(&broker, &ana, QueueChange { retention_seconds: Some(1_001), ..delay }).await;
     set(&broker, &ana, QueueChange { backoff_max_seconds: Some(51), ..least }).await;
@@ -242,10 +242,10 @@ async fn settings_that_exclude_each_other_are_refused_as_they_would_be() {
         (QueueChange { delay_seconds: Some(1_209_601), ..NONE }, "delay_seconds"),
         (QueueChange { backoff_min_seconds: Some(601), ..NONE }, "backoff_min_seconds"),
     ] {
-        let refused = broker.put_queue(&ana, "new", given).await.unwrap_err();
+        let refused = broker.objects.put_queue(&ana, "new", given).await.unwrap_err();
         assert_eq!(fault(&refused), field);
     }
-    assert_eq!(broker.get_queue(&ana, "new").await, Err(Refusal::QueueNotFound));
+    assert_eq!(broker.objects.get_queue(&ana, "new").await, Err(Refusal::QueueNotFound));
 }
 
 #[tokio::test]
@@ -257,18 +257,19 @@ async fn ordering_and_replicas_are_fixed_and_the_rest_is_not() {
         paused: Some(true),
         ..NONE
     };
-    let Err(Refusal::Invalid(faults)) = broker.update_queue(&ana, "q", fixed, None).await else {
+    let Err(Refusal::Invalid(faults)) = broker.objects.update_queue(&ana, "q", fixed, None).await
+    else {
         panic!()
     };
     let told: Vec<_> = faults.iter().map(|it| (&*it.field, it.code)).collect();
     assert_eq!(told, [("replicas", "immutable"), ("ordering", "immutable")]);
     let [_, most] = ends();
     let rest = QueueChange { ordering: Some(Ordering::BestEffort), replicas: Some(3), ..most };
-    let changed = broker.update_queue(&ana, "q", rest.clone(), None).await.unwrap();
+    let changed = broker.objects.update_queue(&ana, "q", rest.clone(), None).await.unwrap();
     assert_eq!(asked(&changed.value.config), rest);
     // Settings that a change leaves out stay.
     set(&broker, &ana, QueueChange { paused: Some(false), ..NONE }).await;
-    let config = broker.get_queue(&ana, "q").await.unwrap().value.config;
+    let config = broker.objects.get_queue(&ana, "q").await.unwrap().value.config;
     assert_eq!(asked(&config), QueueChange { paused: Some(false), ..rest });
 }
 
@@ -381,7 +382,7 @@ async fn a_queue_without_dedup_refuses_keys() {
     let (broker, _, ana) = queue(QueueChange { dedup_seconds: Some(0), ..NONE }).await;
     let send = async || {
         let message = OutgoingMessage::of(Body::Text("once".to_owned()));
-        broker.send(&ana, "q", vec![message], Durability::Quorum, Some("k")).await
+        broker.messages.send(&ana, "q", vec![message], Durability::Quorum, Some("k")).await
     };
     assert_eq!(fault(&send().await.map(drop).unwrap_err()), "header.Idempotency-Key");
     set(&broker, &ana, QueueChange { dedup_seconds: Some(60), ..NONE }).await;
@@ -394,10 +395,10 @@ async fn a_queue_without_dedup_refuses_keys() {
 async fn who_waits_at_a_paused_queue_gets_its_messages_when_it_goes_on() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
-    broker.put_queue(&ana, "q", QueueChange { paused: Some(true), ..NONE }).await.unwrap();
+    broker.objects.put_queue(&ana, "q", QueueChange { paused: Some(true), ..NONE }).await.unwrap();
     let message = || OutgoingMessage::of(Body::Text("hello".to_owned()));
     let messages = vec![message(), message()];
-    broker.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+    broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
     let mut waits = Vec::new();
     for _ in 0..2 {
         let (idle, idles) = tokio::sync::oneshot::channel();
@@ -409,12 +410,12 @@ async fn who_waits_at_a_paused_queue_gets_its_messages_when_it_goes_on() {
                     let _ = idle.send(());
                 }
             };
-            broker.receive(&ana, Source::Queue("q"), wait, tell).await
+            broker.messages.receive(&ana, Source::Queue("q"), wait, tell).await
         }));
         idles.await.unwrap();
     }
     let resume = QueueChange { paused: Some(false), ..NONE };
-    broker.update_queue(&ana, "q", resume, None).await.unwrap();
+    broker.objects.update_queue(&ana, "q", resume, None).await.unwrap();
     for wait in waits {
         let got = tokio::time::timeout(std::time::Duration::from_secs(10), wait).await;
         assert_eq!(got.expect("nobody woke it").unwrap().unwrap().len(), 1);
@@ -429,7 +430,8 @@ async fn a_full_queue_refuses_what_does_not_fit_and_nothing_else() {
         ..OutgoingMessage::of(Body::Text("a".repeat(len)))
     };
     let send = async |messages| {
-        let sent = broker.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+        let sent =
+            broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
         let word = |it: SendResult| match it.status {
             SendStatus::Stored { is_duplicate, .. } => {
                 if is_duplicate {
@@ -455,7 +457,8 @@ async fn what_is_accepted_with_a_delay_is_delivered() {
     assert!(matches!(send(&broker, &ana, "late").await, SendStatus::Stored { .. }));
     let short =
         OutgoingMessage { ttl_seconds: Some(60), ..OutgoingMessage::of(Body::Text("".into())) };
-    let refused = broker.send(&ana, "q", vec![short], Durability::Quorum, None).await.unwrap_err();
+    let refused =
+        broker.messages.send(&ana, "q", vec![short], Durability::Quorum, None).await.unwrap_err();
     assert!(matches!(refused, Refusal::Invalid(it) if it[0].field == "messages[0].ttl_seconds"));
     clock.advance_ms(61_000);
     assert_eq!(texts(&receive(&broker, &ana).await), ["late"]);
@@ -471,11 +474,11 @@ async fn what_is_leased_at_the_head_keeps_nothing_behind_it() {
     send(&broker, &ana, "a").await;
     send(&broker, &ana, "b").await;
     clock.advance_ms(61_000);
-    broker.look_at_heads(None).await;
+    broker.messages.look_at_heads(None).await;
     let name = crate::base::names::QueueName::parse("q").unwrap();
-    let record = broker.catalog.queue(&name).unwrap();
-    let stream = broker.live_stream(&record).unwrap();
-    assert_eq!(broker.operations.kept(&stream).await.unwrap().messages, 1);
+    let record = broker.records.catalog.queue(&name).unwrap();
+    let stream = broker.objects.live_stream(&record).unwrap();
+    assert_eq!(broker.messages.operations.kept(&stream).await.unwrap().messages, 1);
 }
 
 #[tokio::test]

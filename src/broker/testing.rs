@@ -93,12 +93,12 @@ fn broker_on(
     let rng = Arc::new(SystemRng);
     let keys = Arc::new(Keys::derive(&ClusterSecret::parse(&"A".repeat(44)).unwrap(), "test"));
     let replication = replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>));
-    let broker = Broker::new(BrokerParts {
+    let broker = Broker::new(&BrokerParts {
         registers,
-        receipts: ReceiptSealer::new(&keys, ME, Boot(1), &SystemRng),
+        receipts: Arc::new(ReceiptSealer::new(&keys, ME, Boot(1), &SystemRng)),
         stopping: CancellationToken::new(),
         keys,
-        passwords: Passwords::new(4, Arc::new(SystemSpawn), rng.clone()),
+        passwords: Arc::new(Passwords::new(4, Arc::new(SystemSpawn), rng.clone())),
         clock: clock.clone(),
         rng,
         replication,
@@ -150,8 +150,8 @@ fn replication(
 
 /// Registers a user. The first one of a broker becomes its administrator.
 pub(crate) async fn user(broker: &Broker, name: &str) -> Caller {
-    let entry = broker.register(None, HERE, name, PASSWORD).await.unwrap();
-    let (name, _) = broker.catalog.user_by_id(entry.value.id).unwrap();
+    let entry = broker.access.register(None, HERE, name, PASSWORD).await.unwrap();
+    let (name, _) = broker.records.catalog.user_by_id(entry.value.id).unwrap();
     let admin = entry.value.admin;
     Caller {
         user: entry.value.id,
@@ -164,13 +164,13 @@ pub(crate) async fn user(broker: &Broker, name: &str) -> Caller {
 
 /// Logs a user in.
 pub(crate) async fn log_in(broker: &Broker, name: &str) -> Caller {
-    let new = broker.log_in(name, PASSWORD, 600, HERE).await.unwrap();
-    broker.authenticate_bearer(new.token.as_str(), HERE).await.unwrap()
+    let new = broker.access.log_in(name, PASSWORD, 600, HERE).await.unwrap();
+    broker.access.authenticate_bearer(new.token.as_str(), HERE).await.unwrap()
 }
 
 /// The record of a live queue.
 pub(crate) fn queue_record(broker: &Broker, name: &str) -> Arc<Record> {
-    broker.catalog.live(&RecordKey::new(Kind::Queue, name)).unwrap()
+    broker.records.catalog.live(&RecordKey::new(Kind::Queue, name)).unwrap()
 }
 
 /// The first field that is wrong.

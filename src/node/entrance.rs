@@ -25,7 +25,7 @@ pub(super) struct Entrance {
     /// Whether the node takes requests.
     pub ready: watch::Sender<Readiness>,
     /// Answers clients before the API is there.
-    pub curtain: Arc<Starting>,
+    pub starting: Arc<Starting>,
     /// Cancelled to end the work for clients.
     pub stopping: CancellationToken,
     /// Cancelled to end the workers.
@@ -61,7 +61,7 @@ impl Entrance {
         let own =
             NodeTasks { spawn: parts.spawn.clone(), tasks: tasks.clone(), stop: workers.clone() };
         let (ready, watched) = watch::channel(Readiness::Starting("the node is starting".into()));
-        let curtain = Arc::new(Starting {
+        let starting = Arc::new(Starting {
             node,
             ready: watched,
             metrics: parts.metrics.clone(),
@@ -80,7 +80,7 @@ impl Entrance {
         let serving = Httpd::serve(
             listener,
             tls,
-            curtain.app(),
+            starting.app(),
             Options::default(),
             parts.spawn.clone(),
             stopping.clone(),
@@ -88,7 +88,7 @@ impl Entrance {
         );
         parts.spawn.task(Box::pin(server.track_future(serving)));
         let spawn = Arc::new(own);
-        Ok(Self { local, ready, curtain, stopping, workers, tasks, server, spawn, look, roster })
+        Ok(Self { local, ready, starting, stopping, workers, tasks, server, spawn, look, roster })
     }
 
     /// Guards that end all that runs when they are dropped.

@@ -25,6 +25,7 @@ use crate::replication::Replication;
 use crate::replication::replica::damaged::Damaged;
 use crate::security::Keys;
 use crate::store::{OpenStore, RowOp, Store, StoreOptions, Table, WriteClass, complete};
+use futures_util::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -203,8 +204,9 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError`]; nothing is served then.
-    pub async fn start(parts: Parts, settings: Settings) -> Result<Self, StartError> {
-        Self::start_unless(std::future::pending(), parts, settings).await
+    pub fn start(parts: Parts, settings: Settings) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Boxed, or each test program would compile the whole start of a node again.
+        Box::pin(Self::start_unless(std::future::pending(), parts, settings))
     }
 
     /// Starts a node like [`Node::start`], but gives up once `told` is done: a start may wait for other
@@ -263,20 +265,25 @@ impl Node {
         unless_failed(failed, starts::compare(&parts, &mut born, &entrance, &links)).await?;
         // A node that is alone can make its first administrator now: no other node has to agree.
         let is_alone = links.layouts.is_alone();
-        let curtain = entrance.curtain.clone();
+        let starting = entrance.starting.clone();
         let node = wiring::assemble(&parts, &settings, keys, born, entrance, links)?;
         if let (Some(admin), Some(password)) = (&settings.auth.first_admin, &parts.admin_password) {
             if is_alone {
-                let made = node.broker.ensure_admin(admin.username.as_str(), password).await;
+                let made = node.broker.access.ensure_admin(admin.username.as_str(), password).await;
                 made.map_err(StartError::Admin)?;
             } else {
-                wiring::crown_later(&node, &parts, admin.username.to_string(), password.clone());
+                wiring::ensure_admin_later(
+                    &node,
+                    &parts,
+                    admin.username.to_string(),
+                    password.clone(),
+                );
             }
-        } else if is_alone && !settings.registration_open() && node.broker.has_no_users() {
+        } else if is_alone && !settings.registration_open() && node.broker.access.has_no_users() {
             node.stop_quietly().await;
             return Err(StartError::Nobody);
         }
-        curtain.rise(wiring::api(&node, &parts, &settings));
+        starting.serve(wiring::api(&node, &parts, &settings));
         node.ready.send_replace(wiring::standing(&node));
         wiring::watch_standing(&node, &parts);
         closes.into_iter().for_each(|guard| drop(guard.disarm()));
@@ -388,7 +395,7 @@ impl Node {
     /// Whether the first user to register becomes administrator.
     #[must_use]
     pub fn wants_first_admin(&self) -> bool {
-        self.broker.has_no_users()
+        self.broker.access.has_no_users()
     }
 
     /// Checks now, and not only at the next interval, whether clients are to see another certificate.

@@ -88,11 +88,11 @@ pub(super) fn assemble(
     let telling = Telling::new(node, (start, starts), telling);
     let (registers, replication) =
         join_others((parts, &entrance, clock), links, replica, keys.clone(), telling)?;
-    let broker = Arc::new(Broker::new(BrokerParts {
+    let broker = Arc::new(Broker::new(&BrokerParts {
         registers: registers.clone(),
-        receipts: ReceiptSealer::new(&keys, identity.node, boot, &*parts.rng),
+        receipts: Arc::new(ReceiptSealer::new(&keys, identity.node, boot, &*parts.rng)),
         keys,
-        passwords: passwords(parts),
+        passwords: Arc::new(passwords(parts)),
         clock: parts.clock.clone(),
         rng: parts.rng.clone(),
         replication: replication.clone(),
@@ -103,7 +103,7 @@ pub(super) fn assemble(
     }));
     let work = |task| spawn_worker(parts, &tasks, &workers, task);
     work(Box::pin(lapses.run()));
-    employ(work, &broker, &entrance.roster);
+    employ(work, &broker, &registers, &entrance.roster);
     work(Box::pin(Node::keep_time(store.clone(), identity.clone(), workers.clone())));
     Ok(Node {
         id: identity.node,
@@ -126,14 +126,20 @@ pub(super) fn assemble(
 }
 
 /// Starts the broker's workers.
-fn employ(work: impl Fn(Task), broker: &Arc<Broker>, roster: &Roster) {
-    work(Box::pin(broker.clone().run_deletions(roster.enter("deletions"))));
-    work(Box::pin(broker.clone().run_layout_changes(roster.enter("changes of the layout"))));
-    work(Box::pin(broker.clone().run_stepping_back(roster.enter("changes that hold things up"))));
-    work(Box::pin(broker.clone().run_resting(roster.enter("members that are away"))));
-    work(Box::pin(broker.clone().run_upkeep(roster.enter("expiry, dead letters and links"))));
+fn employ(work: impl Fn(Task), broker: &Arc<Broker>, registers: &Arc<Registers>, roster: &Roster) {
+    work(Box::pin(broker.objects.clone().run_deletions(roster.enter("deletions"))));
+    work(Box::pin(
+        broker.cluster.clone().run_layout_changes(roster.enter("changes of the layout")),
+    ));
+    work(Box::pin(
+        broker.cluster.clone().run_stepping_back(roster.enter("changes that hold things up")),
+    ));
+    work(Box::pin(broker.cluster.clone().run_resting(roster.enter("members that are away"))));
+    work(Box::pin(
+        broker.messages.clone().run_upkeep(roster.enter("expiry, dead letters and links")),
+    ));
     work(Box::pin(sweep(broker.clone(), roster.enter("ended sessions and keys"))));
-    work(Box::pin(forget_names(broker.clone(), roster.enter("free names"))));
+    work(Box::pin(forget_names(registers.clone(), roster.enter("free names"))));
 }
 
 fn broker_settings(settings: &Settings) -> BrokerSettings {
@@ -238,7 +244,8 @@ fn standing_of(registers: &Registers, layouts: &Layouts, broker: &Broker) -> Rea
             Readiness::NotReady("the node takes in what it missed".into())
         }
         (true, false) => {
-            let away: Vec<String> = broker.members_away().iter().map(NodeId::to_string).collect();
+            let away: Vec<String> =
+                broker.cluster.members_away().iter().map(NodeId::to_string).collect();
             let these = if away.is_empty() { "" } else { "; these do not: " };
             let away = away.join(", ");
             Readiness::NotReady(format!("too few of the other members answer{these}{away}. {LOST}"))
@@ -259,7 +266,7 @@ pub(super) fn watch_standing(node: &Node, parts: &Parts) {
             metrics::gauge!("tertulia_store_full").set(f64::from(u8::from(store.is_full())));
             #[allow(clippy::cast_precision_loss, reason = "a gauge")]
             metrics::gauge!("tertulia_streams_damaged").set(replica.damaged().len() as f64);
-            let problems = broker.own_problems();
+            let problems = broker.cluster.own_problems();
             if problems != known {
                 match problems.is_empty() {
                     true => tracing::info!("nothing is wrong with the disk any more"),
@@ -284,16 +291,16 @@ pub(super) fn watch_standing(node: &Node, parts: &Parts) {
 }
 
 /// Worker: makes the configured administrator once enough of the other nodes are there.
-pub(super) fn crown_later(
+pub(super) fn ensure_admin_later(
     node: &Node,
     parts: &Parts,
     name: String,
     password: zeroize::Zeroizing<String>,
 ) {
     let (broker, rng) = (node.broker.clone(), parts.rng.clone());
-    let crown = async move {
+    let ensure = async move {
         loop {
-            match broker.ensure_admin(&name, &password).await {
+            match broker.access.ensure_admin(&name, &password).await {
                 Ok(()) => return,
                 Err(Refusal::Overloaded { .. } | Refusal::NotEnoughReplicas { .. }) => {}
                 Err(refusal) => {
@@ -305,7 +312,7 @@ pub(super) fn crown_later(
             tokio::time::sleep(pause).await;
         }
     };
-    spawn_worker(parts, &node.tasks, &node.workers, Box::pin(crown));
+    spawn_worker(parts, &node.tasks, &node.workers, Box::pin(ensure));
 }
 
 /// Worker: frees the records of ended sessions and keys, and ends surplus sessions of users with too many.
@@ -314,12 +321,12 @@ async fn sweep(broker: Arc<Broker>, worker: Worker) {
     loop {
         let is_due = tokio::select! {
             () = tokio::time::sleep_until(due) => true,
-            () = broker.crowded() => false,
+            () = broker.access.crowded() => false,
         };
         worker.begins();
         let swept = match is_due {
-            true => broker.sweep().await,
-            false => broker.end_surplus().await,
+            true => broker.access.sweep().await,
+            false => broker.access.end_surplus().await,
         };
         if is_due {
             due = Instant::now() + SWEEP_PERIOD;
@@ -332,13 +339,13 @@ async fn sweep(broker: Arc<Broker>, worker: Worker) {
 }
 
 /// Worker: forgets names that are free everywhere, and repairs damaged votes.
-async fn forget_names(broker: Arc<Broker>, worker: Worker) {
+async fn forget_names(registers: Arc<Registers>, worker: Worker) {
     let mut at = Forgetting::default();
     loop {
         tokio::time::sleep(limits::FORGET_PERIOD).await;
         worker.begins();
-        broker.registers.forget_free(&mut at).await;
-        broker.registers.heal().await;
+        registers.forget_free(&mut at).await;
+        registers.heal().await;
         worker.rests(0, None);
     }
 }

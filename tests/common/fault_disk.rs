@@ -301,7 +301,9 @@ impl BlockFile for FaultDisk {
         // What is written while the sync runs is not covered by it.
         let covered = state.pending.len();
         state.syncs_held += 1;
-        self.shared.changed.notify_all();
+        if state.hold_sync {
+            self.shared.changed.notify_all();
+        }
         while state.hold_sync && !state.power_is_off {
             state = self.shared.changed.wait(state).unwrap();
         }

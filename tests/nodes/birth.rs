@@ -243,7 +243,7 @@ async fn f13_a_node_born_alone_joins_like_a_new_one_if_it_holds_nothing() {
         tokio::spawn(Node::start(places.parts(at, &places.secret), settings))
     };
     let nodes = [done(alone(0)).await.unwrap(), done(alone(1)).await.unwrap()];
-    nodes[0].broker().register(None, HERE, "ana", PASSWORD).await.unwrap();
+    nodes[0].broker().access.register(None, HERE, "ana", PASSWORD).await.unwrap();
     let [used, unused] = nodes;
     unused.stop().await;
     let refused = done(places.start(1)).await.err().unwrap();
@@ -256,10 +256,10 @@ async fn f13_a_node_born_alone_joins_like_a_new_one_if_it_holds_nothing() {
     assert_eq!(again.id(), id);
     places.says(0, "\"ready\":true").await;
     // What the other node holds by now would be lost.
-    let by = again.broker().authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+    let by = again.broker().access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
     let order = Order::Join { node: other.id(), weight: 1, zone: None };
     let ordered = Ordered { order, accepts_loss: false, is_dry: false };
-    let refused = again.broker().change_layout(&by, ordered).await.unwrap_err();
+    let refused = again.broker().cluster.change_layout(&by, ordered).await.unwrap_err();
     let refused = format!("{refused:?}");
     assert!(refused.contains("a cluster of its own"), "{refused}");
     other.stop().await;

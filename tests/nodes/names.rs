@@ -34,26 +34,26 @@ impl Cluster {
     }
 
     async fn register(&self, at: usize, name: &str) {
-        self.broker(at).register(None, HERE, name, PASSWORD).await.unwrap();
+        self.broker(at).access.register(None, HERE, name, PASSWORD).await.unwrap();
     }
 
     /// Logs in through one node.
     async fn token(&self, at: usize, name: &str) -> String {
         let terms = SessionTerms { ttl_seconds: 600, bound: false };
-        let new = self.broker(at).log_in(name, PASSWORD, terms, HERE).await.unwrap();
+        let new = self.broker(at).access.log_in(name, PASSWORD, terms, HERE).await.unwrap();
         new.token.as_str().to_owned()
     }
 
     /// Authenticates a token at a node, as a request does.
     async fn with(&self, at: usize, token: &str) -> Result<Caller, Refusal> {
-        self.broker(at).authenticate_bearer(token, HERE).await
+        self.broker(at).access.authenticate_bearer(token, HERE).await
     }
 
     /// Makes so many queues that a node which was away hears of the last ones late.
     async fn put_many(&self, by: &Caller) {
         for n in 0..60 {
             let queue = format!("q{n}");
-            self.broker(0).put_queue(by, &queue, QueueChange::default()).await.unwrap();
+            self.broker(0).objects.put_queue(by, &queue, QueueChange::default()).await.unwrap();
         }
     }
 
@@ -67,7 +67,8 @@ impl Cluster {
     async fn send_by(&self, at: usize, by: &Caller, queue: &str) -> Result<(), Refusal> {
         let broker = self.broker(at);
         let message = vec![OutgoingMessage::of(Body::Text("hello".into()))];
-        let sent = broker.send(by, queue, message, Durability::Quorum, None).await?.remove(0);
+        let sent =
+            broker.messages.send(by, queue, message, Durability::Quorum, None).await?.remove(0);
         match sent.status {
             SendStatus::Stored { .. } => Ok(()),
             SendStatus::Failed(refusal) => Err(refusal),
@@ -85,7 +86,11 @@ impl Cluster {
 
     async fn stats(&self, at: usize, by: &Caller) -> QueueStats {
         let broker = self.broker(at);
-        broker.queue_stats(&broker.get_queue(by, "jobs").await.unwrap()).await.unwrap()
+        broker
+            .messages
+            .queue_stats(&broker.objects.get_queue(by, "jobs").await.unwrap())
+            .await
+            .unwrap()
     }
 }
 
@@ -101,7 +106,7 @@ async fn g10_what_is_made_through_one_node_is_there_through_any_other() {
     for at in 0..3 {
         let by = cluster.with(at, &token).await.unwrap();
         let queue = format!("q{at}");
-        cluster.broker(at).put_queue(&by, &queue, QueueChange::default()).await.unwrap();
+        cluster.broker(at).objects.put_queue(&by, &queue, QueueChange::default()).await.unwrap();
         for other in 0..3 {
             cluster.send(other, &token, &queue).await.unwrap();
         }
@@ -112,7 +117,8 @@ async fn g10_what_is_made_through_one_node_is_there_through_any_other() {
             // never empty while a message is there.
             let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
             let source = Source::Queue(&queue);
-            let came = cluster.broker(other).receive(&by, source, request, || {}).await.unwrap();
+            let came =
+                cluster.broker(other).messages.receive(&by, source, request, || {}).await.unwrap();
             assert!(!came.is_empty(), "{got} of 3 came");
             got += came.len();
         }
@@ -129,19 +135,19 @@ async fn f24_a_wall_clock_that_is_days_off_ends_no_session_and_stops_no_send() {
     cluster.register(0, "ana").await;
     let before = cluster.token(0, "ana").await;
     let by = cluster.with(0, &before).await.unwrap();
-    cluster.broker(0).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     for (off_ms, said) in [(-2 * DAY_MS, "s behind the time"), (2 * DAY_MS, "s ahead of the time")]
     {
         cluster.clocks[1].set_wall_off(off_ms);
         let is_told = async |broker: &Broker| {
-            broker.own_problems().iter().any(|problem| problem.contains(said))
+            broker.cluster.own_problems().iter().any(|problem| problem.contains(said))
         };
         cluster.eventually(1, is_told).await;
         let there = cluster.token(1, "ana").await;
         for (at, token) in (0..3).flat_map(|at| [(at, &before), (at, &there)]) {
             cluster.send(at, token, "q").await.unwrap();
         }
-        cluster.broker(1).sweep().await.unwrap();
+        cluster.broker(1).access.sweep().await.unwrap();
     }
     cluster.with(0, &before).await.unwrap();
 }
@@ -163,7 +169,14 @@ async fn g9_of_many_who_make_one_name_at_once_one_does() {
             let (cluster, name, token) = (&cluster, &name, &tokens[n % 3]);
             async move {
                 let by = cluster.with(n % 3, token).await.unwrap();
-                (n % 3, cluster.broker(n % 3).put_queue(&by, name, QueueChange::default()).await)
+                (
+                    n % 3,
+                    cluster
+                        .broker(n % 3)
+                        .objects
+                        .put_queue(&by, name, QueueChange::default())
+                        .await,
+                )
             }
         });
         let (mut owners, mut created) = (BTreeSet::new(), 0);
@@ -186,7 +199,7 @@ async fn g9_many_users_of_one_name_are_one_and_one_becomes_administrator() {
     let cluster = Cluster::start().await;
     let registered = (0..6).map(|n| {
         let broker = cluster.broker(n % 3);
-        broker.register(None, HERE, "ana", PASSWORD)
+        broker.access.register(None, HERE, "ana", PASSWORD)
     });
     let made = join_all(registered).await.into_iter().filter(Result::is_ok).count();
     assert_eq!(made, 1);
@@ -206,18 +219,18 @@ async fn g11_who_logged_out_or_lost_a_grant_is_refused_everywhere() {
     cluster.register(1, "eva").await;
     let (ana, eva) = (cluster.token(0, "ana").await, cluster.token(1, "eva").await);
     let by = cluster.with(2, &ana).await.unwrap();
-    cluster.broker(2).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(2).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     for at in 0..3 {
         assert!(matches!(cluster.send(at, &eva, "q").await, Err(Refusal::Forbidden { .. })));
         let grant = BTreeSet::from([Right::Send]);
-        cluster.broker(at).put_grant(&by, "q", "eva", grant).await.unwrap();
+        cluster.broker(at).objects.put_grant(&by, "q", "eva", grant).await.unwrap();
         for other in 0..3 {
             cluster.send(other, &eva, "q").await.unwrap();
         }
-        cluster.broker((at + 1) % 3).delete_grant(&by, "q", "eva").await.unwrap();
+        cluster.broker((at + 1) % 3).objects.delete_grant(&by, "q", "eva").await.unwrap();
     }
     let of_eva = cluster.with(0, &eva).await.unwrap();
-    cluster.broker(0).log_out_current(&of_eva).await.unwrap();
+    cluster.broker(0).access.log_out_current(&of_eva).await.unwrap();
     for at in 0..3 {
         assert_eq!(cluster.with(at, &eva).await.err(), Some(Refusal::Unauthenticated));
     }
@@ -225,7 +238,7 @@ async fn g11_who_logged_out_or_lost_a_grant_is_refused_everywhere() {
     let second = cluster.token(1, "eva").await;
     let admin = cluster.with(0, &ana).await.unwrap();
     let patch = UserPatch { disabled: Some(true), ..UserPatch::default() };
-    cluster.broker(0).update_user(&admin, "eva", patch, None).await.unwrap();
+    cluster.broker(0).access.update_user(&admin, "eva", patch, None).await.unwrap();
     for at in 0..3 {
         assert_eq!(cluster.with(at, &second).await.err(), Some(Refusal::Unauthenticated));
     }
@@ -241,7 +254,7 @@ async fn f3_a_revocation_waits_for_a_member_that_is_away() {
     let by = cluster.with(0, &token).await.unwrap();
     cluster.stop_node(2).await;
     let began = std::time::Instant::now();
-    cluster.broker(0).log_out_current(&by).await.unwrap();
+    cluster.broker(0).access.log_out_current(&by).await.unwrap();
     let least = tertulia::base::limits::FRESH_TIME;
     assert!(began.elapsed() >= least, "{:?}", began.elapsed());
     assert_eq!(cluster.with(1, &token).await.err(), Some(Refusal::Unauthenticated));
@@ -258,8 +271,8 @@ async fn f3_who_finds_it_revoked_waits_as_long() {
     cluster.register(0, "eva").await;
     let (token, other) = (cluster.token(0, "ana").await, cluster.token(0, "ana").await);
     let owner = cluster.with(0, &other).await.unwrap();
-    cluster.broker(0).put_queue(&owner, "q", QueueChange::default()).await.unwrap();
-    cluster.broker(0).put_grant(&owner, "q", "eva", [Right::Send]).await.unwrap();
+    cluster.broker(0).objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_grant(&owner, "q", "eva", [Right::Send]).await.unwrap();
     let both = [cluster.with(0, &token).await.unwrap(), cluster.with(1, &token).await.unwrap()];
     cluster.stop_node(2).await;
     let timed = async |work: &mut (dyn Future<Output = Result<(), Refusal>> + Unpin)| {
@@ -267,11 +280,12 @@ async fn f3_who_finds_it_revoked_waits_as_long() {
         work.await.unwrap();
         began.elapsed()
     };
-    let mut first = Box::pin(cluster.broker(0).log_out_current(&both[0]));
-    let mut second = Box::pin(cluster.broker(1).log_out_current(&both[1]));
-    let mut revoke = Box::pin(cluster.broker(0).delete_grant(&owner, "q", "eva"));
+    let mut first = Box::pin(cluster.broker(0).access.log_out_current(&both[0]));
+    let mut second = Box::pin(cluster.broker(1).access.log_out_current(&both[1]));
+    let mut revoke = Box::pin(cluster.broker(0).objects.delete_grant(&owner, "q", "eva"));
     let took = tokio::join!(timed(&mut first), timed(&mut second), timed(&mut revoke));
-    let again = timed(&mut Box::pin(cluster.broker(1).delete_grant(&owner, "q", "eva"))).await;
+    let again =
+        timed(&mut Box::pin(cluster.broker(1).objects.delete_grant(&owner, "q", "eva"))).await;
     let least = tertulia::base::limits::FRESH_TIME;
     assert!(
         [took.0, took.1, took.2, again].iter().all(|took| *took >= least),
@@ -291,7 +305,7 @@ async fn g11_a_new_password_is_answered_in_time_and_holds_though_a_member_is_awa
     let (password, current_password) = (Some(CHANGED.to_owned()), Some(PASSWORD.to_owned()));
     let patch = UserPatch { password, current_password, ..UserPatch::default() };
     let began = std::time::Instant::now();
-    cluster.broker(0).update_user(&by, "ana", patch, None).await.unwrap();
+    cluster.broker(0).access.update_user(&by, "ana", patch, None).await.unwrap();
     assert!(began.elapsed() < OPERATION_TIME, "{:?}", began.elapsed());
     cluster.start_node(2).await;
     // Node 2 knows the old password, and asks before it believes its copy.
@@ -299,7 +313,7 @@ async fn g11_a_new_password_is_answered_in_time_and_holds_though_a_member_is_awa
         assert_eq!(cluster.with(at, &other).await.err(), Some(Refusal::Unauthenticated));
         let log_in = async |password| {
             let terms = SessionTerms { ttl_seconds: 600, bound: false };
-            cluster.broker(at).log_in("ana", password, terms, HERE).await.map(|_| ())
+            cluster.broker(at).access.log_in("ana", password, terms, HERE).await.map(|_| ())
         };
         assert_eq!(log_in(PASSWORD).await, Err(Refusal::BadCredentials));
         assert_eq!(log_in(CHANGED).await, Ok(()));
@@ -313,7 +327,7 @@ async fn r42_a_node_that_is_cut_off_fails_closed() {
     cluster.register(0, "ana").await;
     let token = cluster.token(0, "ana").await;
     let by = cluster.with(2, &token).await.unwrap();
-    cluster.broker(2).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(2).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     // The node has heard nothing of late, but the others are there: it is catching up, not cut off.
     cluster.clocks[2].advance_ms(6_000);
     assert!(cluster.node(2).registers().is_catching_up());
@@ -323,16 +337,16 @@ async fn r42_a_node_that_is_cut_off_fails_closed() {
     let knows = async || !cluster.node(2).registers().is_catching_up();
     eventually("it sees that they are gone", Duration::from_secs(10), knows).await;
     cut_off(cluster.with(2, &token).await);
-    cut_off(cluster.broker(2).get_queue(&by, "q").await);
+    cut_off(cluster.broker(2).objects.get_queue(&by, "q").await);
     // A name that it does not know is not said to be absent either.
-    cut_off(cluster.broker(2).get_queue(&by, "other").await);
-    let put = cluster.broker(2).put_queue(&by, "r", QueueChange::default()).await;
+    cut_off(cluster.broker(2).objects.get_queue(&by, "other").await);
+    let put = cluster.broker(2).objects.put_queue(&by, "r", QueueChange::default()).await;
     assert_eq!(put.err(), Some(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored }));
     cluster.start_node(0).await;
     // Its connection to the other node is back within the pause between two attempts.
     let serves = async || cluster.with(2, &token).await.is_ok();
     eventually("it serves again", Duration::from_secs(10), serves).await;
-    cluster.broker(2).put_queue(&by, "r", QueueChange::default()).await.unwrap();
+    cluster.broker(2).objects.put_queue(&by, "r", QueueChange::default()).await.unwrap();
 }
 
 /// [R41] A node that was away is told what it missed, and asks the homes until then.
@@ -347,7 +361,12 @@ async fn r41_a_node_that_was_away_says_no_only_after_it_asked() {
         cluster.stop_node(2).await;
         for n in 0..20 {
             let name = format!("q{away}-{n}");
-            cluster.broker(n % 2).put_queue(&by, &name, QueueChange::default()).await.unwrap();
+            cluster
+                .broker(n % 2)
+                .objects
+                .put_queue(&by, &name, QueueChange::default())
+                .await
+                .unwrap();
         }
         cluster.start_node(2).await;
         cluster.send_by(2, &by, &format!("q{away}-7")).await.unwrap();
@@ -375,15 +394,17 @@ async fn r41_what_is_revoked_by_its_id_is_looked_for_elsewhere() {
         cluster.stop_node(2).await;
         let mut keys = Vec::new();
         for _ in 0..20 {
-            keys.push(cluster.broker(0).create_api_key(&by, "ci", None, None).await.unwrap());
+            keys.push(
+                cluster.broker(0).access.create_api_key(&by, "ci", None, None).await.unwrap(),
+            );
         }
-        let session = cluster.broker(1).log_in("ana", PASSWORD, terms, HERE).await.unwrap();
+        let session = cluster.broker(1).access.log_in("ana", PASSWORD, terms, HERE).await.unwrap();
         cluster.start_node(2).await;
         let (key, made) = keys.swap_remove(7);
         let ids = (made.id.to_string(), session.session.id.to_string());
         let ended = tokio::join!(
-            cluster.broker(2).delete_api_key(&by, &ids.0),
-            cluster.broker(2).delete_session(&by, &ids.1),
+            cluster.broker(2).access.delete_api_key(&by, &ids.0),
+            cluster.broker(2).access.delete_session(&by, &ids.1),
         );
         assert_eq!(ended, (Ok(()), Ok(())));
         for token in [&key, &session.token] {
@@ -391,7 +412,7 @@ async fn r41_what_is_revoked_by_its_id_is_looked_for_elsewhere() {
             assert_eq!(used.err(), Some(Refusal::Unauthenticated));
         }
     }
-    let none = cluster.broker(2).delete_session(&by, &SessionId([7; 16]).to_string()).await;
+    let none = cluster.broker(2).access.delete_session(&by, &SessionId([7; 16]).to_string()).await;
     assert_eq!(none, Err(Refusal::SessionNotFound));
 }
 
@@ -404,23 +425,23 @@ async fn r41_a_node_that_was_away_knows_what_was_received_elsewhere() {
     cluster.register(0, "ana").await;
     let token = cluster.token(0, "ana").await;
     let by = cluster.with(0, &token).await.unwrap();
-    cluster.broker(0).put_queue(&by, jobs, QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, jobs, QueueChange::default()).await.unwrap();
     cluster.stop_node(2).await;
     cluster.put_many(&by).await;
-    cluster.broker(0).delete_queue(&by, jobs, Messages::Discard, None).await.unwrap();
-    cluster.broker(0).put_queue(&by, jobs, QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.delete_queue(&by, jobs, Messages::Discard, None).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, jobs, QueueChange::default()).await.unwrap();
     for _ in 0..2 {
         cluster.send(0, &token, jobs).await.unwrap();
     }
     let request = ReceiveRequest { max_messages: 2, ..ReceiveRequest::default() };
     let source = Source::Queue(jobs);
-    let got = cluster.broker(0).receive(&by, source, request, || {}).await.unwrap();
+    let got = cluster.broker(0).messages.receive(&by, source, request, || {}).await.unwrap();
     cluster.start_node(2).await;
     let here = cluster.broker(2);
     let ack = Settlement::new(got[0].receipt.clone().unwrap(), Action::Ack);
     let (settled, seen) = tokio::join!(
-        here.settle(&by, source, vec![ack]),
-        here.get_message(&by, source, &got[1].id),
+        here.messages.settle(&by, source, vec![ack]),
+        here.messages.get_message(&by, source, &got[1].id),
     );
     assert!(matches!(settled.unwrap()[..], [Verdict::Done { .. }]));
     assert_eq!(seen.unwrap().id, got[1].id);
@@ -438,23 +459,23 @@ async fn r41_a_node_that_was_away_refuses_by_nothing_that_is_past() {
     cluster.register(0, leo).await;
     let by = cluster.with(0, &cluster.token(0, "ana").await).await.unwrap();
     let leos = cluster.with(0, &cluster.token(0, leo).await).await.unwrap();
-    cluster.broker(0).put_queue(&by, jobs, QueueChange::default()).await.unwrap();
-    cluster.broker(0).put_queue(&leos, old, QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, jobs, QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&leos, old, QueueChange::default()).await.unwrap();
     cluster.stop_node(2).await;
     cluster.put_many(&by).await;
-    cluster.broker(0).delete_user(&by, eva, Owned::Refuse, None).await.unwrap();
-    cluster.broker(0).delete_queue(&by, old, Messages::Discard, None).await.unwrap();
+    cluster.broker(0).objects.delete_user(&by, eva, Owned::Refuse, None).await.unwrap();
+    cluster.broker(0).objects.delete_queue(&by, old, Messages::Discard, None).await.unwrap();
     let lease =
         |lease_seconds| QueueChange { lease_seconds: Some(lease_seconds), ..Default::default() };
-    let changed = cluster.broker(0).update_queue(&by, jobs, lease(7), None).await.unwrap();
+    let changed = cluster.broker(0).objects.update_queue(&by, jobs, lease(7), None).await.unwrap();
     let read = etag(&changed.record);
     cluster.start_node(2).await;
     let here = cluster.broker(2);
-    let update = here.update_queue(&by, jobs, lease(8), Some(&read));
+    let update = here.objects.update_queue(&by, jobs, lease(8), Some(&read));
     let answers = tokio::join!(
         update,
-        here.delete_user(&by, leo, Owned::Refuse, None),
-        here.register(None, HERE, eva, PASSWORD),
+        here.objects.delete_user(&by, leo, Owned::Refuse, None),
+        here.access.register(None, HERE, eva, PASSWORD),
     );
     assert!(answers.0.is_ok(), "{:?}", answers.0.err());
     assert_eq!(answers.1, Ok(()));
@@ -470,34 +491,38 @@ async fn r40_a_node_that_was_away_ends_nothing_of_whom_it_has_not_heard_of() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let by = cluster.with(0, &cluster.token(0, "ana").await).await.unwrap();
-    cluster.broker(0).put_queue(&by, gone, QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, gone, QueueChange::default()).await.unwrap();
     cluster.stop_node(2).await;
     cluster.register(0, eva).await;
     let broker = cluster.broker(0);
     let her = cluster.with(0, &cluster.token(0, eva).await).await.unwrap();
-    broker.put_topic(&her, topic, TopicChange::default()).await.unwrap();
-    broker.put_subscription(&her, topic, "s", &SubscriptionChange::default()).await.unwrap();
+    broker.objects.put_topic(&her, topic, TopicChange::default()).await.unwrap();
+    broker
+        .objects
+        .put_subscription(&her, topic, "s", &SubscriptionChange::default())
+        .await
+        .unwrap();
     let mut keys = Vec::new();
     for n in 0..60 {
-        broker.put_queue(&by, &format!("q{n}"), QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&by, &format!("q{n}"), QueueChange::default()).await.unwrap();
         if n < 12 {
-            keys.push(broker.create_api_key(&her, "ci", None, None).await.unwrap().0);
+            keys.push(broker.access.create_api_key(&her, "ci", None, None).await.unwrap().0);
         }
     }
-    broker.delete_queue(&by, gone, Messages::Discard, None).await.unwrap();
+    broker.objects.delete_queue(&by, gone, Messages::Discard, None).await.unwrap();
     cluster.start_node(2).await;
     let catalog = cluster.node(2).registers().catalog().clone();
     let name = UserName::parse(eva).unwrap();
     let mut changed = catalog.changed();
     while catalog.user(&name).is_none() {
-        let _ = cluster.broker(2).sweep().await;
+        let _ = cluster.broker(2).access.sweep().await;
         let _ = tokio::time::timeout(Duration::from_millis(1), changed.changed()).await;
     }
-    cluster.broker(2).sweep().await.unwrap();
+    cluster.broker(2).access.sweep().await.unwrap();
     for key in &keys {
         cluster.with(0, key.as_str()).await.unwrap();
     }
-    cluster.broker(0).get_subscription(&her, topic, "s").await.unwrap();
+    cluster.broker(0).objects.get_subscription(&her, topic, "s").await.unwrap();
 }
 
 /// [F5] A queue was to be deleted if it was empty, and the deletion was taken back as it was not. It is
@@ -509,10 +534,11 @@ async fn f5_a_node_that_was_away_completes_no_deletion_that_was_taken_back() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let by = cluster.with(0, &cluster.token(0, "ana").await).await.unwrap();
-    let made = cluster.broker(0).put_queue(&by, jobs, QueueChange::default()).await.unwrap().1;
-    cluster.broker(0).put_topic(&by, "news", TopicChange::default()).await.unwrap();
+    let made =
+        cluster.broker(0).objects.put_queue(&by, jobs, QueueChange::default()).await.unwrap().1;
+    cluster.broker(0).objects.put_topic(&by, "news", TopicChange::default()).await.unwrap();
     let link = SubscriptionChange { deliver_to: Some(jobs.into()), ..Default::default() };
-    cluster.broker(0).put_subscription(&by, "news", "s", &link).await.unwrap();
+    cluster.broker(0).objects.put_subscription(&by, "news", "s", &link).await.unwrap();
     let registers = cluster.node(0).registers().clone();
     let turn = async |version, state, ending| {
         let value = Value::Queue(Queue { ending, ..made.value.clone() });
@@ -524,9 +550,9 @@ async fn f5_a_node_that_was_away_completes_no_deletion_that_was_taken_back() {
     turn(sealed, State::Live, Ending::No).await;
     cluster.put_many(&by).await;
     cluster.start_node(2).await;
-    let lives = async |broker: &Broker| broker.get_queue(&by, jobs).await.is_ok();
+    let lives = async |broker: &Broker| broker.objects.get_queue(&by, jobs).await.is_ok();
     cluster.eventually(2, lives).await;
-    cluster.broker(0).get_subscription(&by, "news", "s").await.unwrap();
+    cluster.broker(0).objects.get_subscription(&by, "news", "s").await.unwrap();
 }
 
 /// [R41] A node that was away knows of no administrator at first. A user who registers there must not be
@@ -546,11 +572,11 @@ async fn r41_who_registers_at_a_node_that_was_away_is_not_crowned() {
         cluster.register(2, &format!("mallory{n}")).await;
     }
     for at in 0..3 {
-        let knows = async |broker: &Broker| broker.get_user(&by, "mallory3").await.is_ok();
+        let knows = async |broker: &Broker| broker.access.get_user(&by, "mallory3").await.is_ok();
         cluster.eventually(at, knows).await;
         assert_eq!(cluster.node(at).registers().catalog().count_admins(), 1, "node {at}");
     }
-    assert!(cluster.broker(2).get_user(&by, root).await.unwrap().value.admin);
+    assert!(cluster.broker(2).access.get_user(&by, root).await.unwrap().value.admin);
 }
 
 /// [G12] [H48] A name that is made anew starts empty at once, through every node.
@@ -562,17 +588,23 @@ async fn g12_a_name_made_anew_starts_empty_through_every_node() {
     let by = cluster.with(0, &token).await.unwrap();
     for round in 0..6 {
         let (one, two, three) = (round % 3, (round + 1) % 3, (round + 2) % 3);
-        cluster.broker(one).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+        cluster.broker(one).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
         cluster.send(two, &token, "q").await.unwrap();
-        let deleted = cluster.broker(three).delete_queue(&by, "q", Messages::Discard, None).await;
+        let deleted =
+            cluster.broker(three).objects.delete_queue(&by, "q", Messages::Discard, None).await;
         assert_eq!(deleted, Ok(Deleted::Gone));
         assert_eq!(cluster.send(one, &token, "q").await, Err(Refusal::QueueNotFound));
-        cluster.broker(two).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+        cluster.broker(two).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
         let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
-        let got =
-            cluster.broker(three).receive(&by, Source::Queue("q"), request, || {}).await.unwrap();
+        let got = cluster
+            .broker(three)
+            .messages
+            .receive(&by, Source::Queue("q"), request, || {})
+            .await
+            .unwrap();
         assert!(got.is_empty(), "round {round}");
-        let deleted = cluster.broker(one).delete_queue(&by, "q", Messages::Refuse, None).await;
+        let deleted =
+            cluster.broker(one).objects.delete_queue(&by, "q", Messages::Refuse, None).await;
         assert_eq!(deleted, Ok(Deleted::Gone));
     }
 }
@@ -588,10 +620,10 @@ async fn r36_whoever_subscribes_through_any_node_is_among_the_readers() {
     for at in 1..3 {
         cluster.with(at, &token).await.unwrap();
     }
-    cluster.broker(0).put_topic(&by, "news", TopicChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_topic(&by, "news", TopicChange::default()).await.unwrap();
     let subscribe_to = async |topic: &str, n: usize, change: SubscriptionChange| {
         let (broker, name) = (cluster.broker(n % 3), format!("s{n}"));
-        broker.put_subscription(&by, topic, &name, &change).await.unwrap();
+        broker.objects.put_subscription(&by, topic, &name, &change).await.unwrap();
     };
     let subscribe = async |n: usize, change| subscribe_to("news", n, change).await;
     // Nine subscribe at once, through all nodes.
@@ -600,7 +632,8 @@ async fn r36_whoever_subscribes_through_any_node_is_among_the_readers() {
         let message = vec![OutgoingMessage::of(Body::Text(text.into()))];
         let broker = cluster.node(at).broker();
         let all = Durability::Quorum;
-        let sent = broker.publish(&by, topic, message, all, true, None).await.unwrap().remove(0);
+        let sent =
+            broker.messages.publish(&by, topic, message, all, true, None).await.unwrap().remove(0);
         assert!(matches!(sent.result.status, SendStatus::Stored { .. }), "{sent:?}");
         sent.matched
     };
@@ -614,17 +647,18 @@ async fn r36_whoever_subscribes_through_any_node_is_among_the_readers() {
     subscribe(10, earliest.clone()).await;
     // Also through nodes that are no replicas of the topic.
     let single = TopicChange { replicas: Some(1), ..TopicChange::default() };
-    cluster.broker(0).put_topic(&by, "single", single).await.unwrap();
+    cluster.broker(0).objects.put_topic(&by, "single", single).await.unwrap();
     subscribe_to("single", 0, SubscriptionChange::default()).await;
     publish_to("single", 0, "kept").await;
     for n in 3..6 {
         subscribe_to("single", n, earliest.clone()).await;
     }
-    let queue = cluster.broker(1).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    let queue =
+        cluster.broker(1).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     assert!(queue.0);
     let link = SubscriptionChange { deliver_to: Some("q".into()), ..Default::default() };
     subscribe(11, link).await;
-    cluster.broker(2).delete_subscription(&by, "news", "s0", None).await.unwrap();
+    cluster.broker(2).objects.delete_subscription(&by, "news", "s0", None).await.unwrap();
     assert_eq!(publish(1, "last").await, 11);
     for n in 1..11 {
         let (name, broker) = (format!("s{n}"), cluster.broker((n + 1) % 3));
@@ -638,7 +672,7 @@ async fn r36_whoever_subscribes_through_any_node_is_among_the_readers() {
                 auto_ack: true,
                 ..Default::default()
             };
-            let came = broker.receive(&by, source, request, || {}).await.unwrap();
+            let came = broker.messages.receive(&by, source, request, || {}).await.unwrap();
             texts.extend(came.iter().map(|it| text(&it.content.body)));
             got = came.len();
         }
@@ -646,7 +680,8 @@ async fn r36_whoever_subscribes_through_any_node_is_among_the_readers() {
         assert_eq!(texts, ["last", "m0", "m1", "m2"], "{name}");
     }
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 5, ..Default::default() };
-    let got = cluster.broker(0).receive(&by, Source::Queue("q"), request, || {}).await.unwrap();
+    let got =
+        cluster.broker(0).messages.receive(&by, Source::Queue("q"), request, || {}).await.unwrap();
     assert_eq!(got.iter().map(|it| text(&it.content.body)).collect::<Vec<_>>(), ["last"]);
 }
 
@@ -664,7 +699,7 @@ async fn g9_names_survive_the_loss_of_power_of_all() {
     cluster.register(0, "ana").await;
     let token = cluster.token(0, "ana").await;
     let by = cluster.with(0, &token).await.unwrap();
-    cluster.broker(0).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     for at in 0..3 {
         cluster.nodes[at].take().unwrap().abandon();
         cluster.disks[at] = cluster.disks[at].power_loss(at as u64);
@@ -672,7 +707,8 @@ async fn g9_names_survive_the_loss_of_power_of_all() {
     cluster.start_all().await;
     cluster.send(1, &token, "q").await.unwrap();
     let by = cluster.with(2, &token).await.unwrap();
-    let again = cluster.broker(2).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    let again =
+        cluster.broker(2).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     assert!(!again.0, "it was there");
 }
 
@@ -683,7 +719,8 @@ async fn g19_every_node_tells_what_the_majority_has_and_who_is_gone() {
     cluster.register(0, "alice").await;
     let token = cluster.token(0, "alice").await;
     let alice = cluster.with(0, &token).await.unwrap();
-    let made = cluster.broker(0).put_queue(&alice, "jobs", QueueChange::default()).await.unwrap();
+    let made =
+        cluster.broker(0).objects.put_queue(&alice, "jobs", QueueChange::default()).await.unwrap();
     assert!(made.0);
     cluster.stop_node(2).await;
     cluster.send(0, &token, "jobs").await.unwrap();
@@ -696,20 +733,20 @@ async fn g19_every_node_tells_what_the_majority_has_and_who_is_gone() {
         key: None,
     };
     let source = Source::Queue("jobs");
-    let taken = cluster.broker(1).receive(&alice, source, request, || {}).await.unwrap();
+    let taken = cluster.broker(1).messages.receive(&alice, source, request, || {}).await.unwrap();
     assert_eq!(taken.len(), 1);
 
     let gone = |state: &ClusterState| {
         state.members.iter().any(|it| it.liveness == Liveness::Dead && it.lacking.streams > 0)
     };
-    cluster.eventually(0, async |broker| gone(&broker.cluster().await)).await;
+    cluster.eventually(0, async |broker| gone(&broker.cluster.state().await)).await;
     // The worker that repairs with the lost member is reported as failing.
     let fails = async |broker: &Broker| {
-        let workers = broker.list_workers(&alice).await.unwrap().items;
+        let workers = broker.cluster.list_workers(&alice).await.unwrap().items;
         workers.iter().any(|(name, it)| name.starts_with("repair with") && it.is_failing)
     };
     cluster.eventually(0, async |broker| fails(broker).await).await;
-    let state = cluster.broker(0).cluster().await;
+    let state = cluster.broker(0).cluster.state().await;
     assert_eq!((state.members.len(), state.layout_version), (3, 1));
     let third = state.members.iter().find(|it| it.liveness == Liveness::Dead).unwrap();
     assert_eq!((third.node, third.role, third.streams), (cluster.ids[2], Role::Member, 1));
@@ -723,7 +760,7 @@ async fn g19_every_node_tells_what_the_majority_has_and_who_is_gone() {
 
     // When node 2 is back, it reports what the others know, leases included.
     cluster.start_node(2).await;
-    let whole = async |broker: &Broker| broker.cluster().await.problems.is_empty();
+    let whole = async |broker: &Broker| broker.cluster.state().await.problems.is_empty();
     for at in 0..3 {
         cluster.eventually(at, whole).await;
     }
@@ -747,12 +784,12 @@ async fn f28_names_that_are_free_everywhere_are_forgotten_and_go_on_above() {
     let by = cluster.with(0, &token).await.unwrap();
     let names = ["a", "b", "c"];
     for name in names {
-        cluster.broker(0).put_queue(&by, name, QueueChange::default()).await.unwrap();
+        cluster.broker(0).objects.put_queue(&by, name, QueueChange::default()).await.unwrap();
         cluster.send(1, &token, name).await.unwrap();
     }
     cluster.stop_node(2).await;
     for name in names {
-        cluster.broker(1).delete_queue(&by, name, Messages::Discard, None).await.unwrap();
+        cluster.broker(1).objects.delete_queue(&by, name, Messages::Discard, None).await.unwrap();
     }
     let version = |at: usize, name: &str| {
         let catalog = cluster.node(at).registers().catalog();
@@ -779,7 +816,7 @@ async fn f28_names_that_are_free_everywhere_are_forgotten_and_go_on_above() {
     for (at, name) in names.into_iter().enumerate() {
         let by = cluster.with(at, &token).await.unwrap();
         let (is_new, _) =
-            cluster.broker(at).put_queue(&by, name, QueueChange::default()).await.unwrap();
+            cluster.broker(at).objects.put_queue(&by, name, QueueChange::default()).await.unwrap();
         assert!(is_new);
         for other in 0..3 {
             cluster.send(other, &token, name).await.unwrap();
@@ -801,7 +838,7 @@ async fn g19_any_two_of_five_may_go() {
     let by = cluster.with(0, &token).await.unwrap();
     for n in 0..NAMES {
         let change = QueueChange::default();
-        cluster.broker(0).put_queue(&by, &format!("q{n}"), change).await.unwrap();
+        cluster.broker(0).objects.put_queue(&by, &format!("q{n}"), change).await.unwrap();
     }
     let left = [0, 2, 4];
     for at in [1, 3] {
@@ -820,7 +857,7 @@ async fn g19_any_two_of_five_may_go() {
         }
         let by = cluster.with(at, &token).await.unwrap();
         let made = format!("made{at}");
-        cluster.broker(at).put_queue(&by, &made, QueueChange::default()).await.unwrap();
+        cluster.broker(at).objects.put_queue(&by, &made, QueueChange::default()).await.unwrap();
     }
     // A queue can be used as long as two of its three replicas are there.
     let gone = [1, 3].map(|at| cluster.ids[at]);

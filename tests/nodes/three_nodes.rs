@@ -298,13 +298,13 @@ async fn deleting_an_empty_queue_costs_three_calls_a_replica() {
     let _here = metrics::set_default_local_recorder(&recorder);
     let cluster = Cluster::start().await;
     let broker = cluster.node(0).broker();
-    broker.register(None, HERE, "ana", PASSWORD).await.unwrap();
+    broker.access.register(None, HERE, "ana", PASSWORD).await.unwrap();
     let terms = SessionTerms { ttl_seconds: 600, bound: false };
-    let session = broker.log_in("ana", PASSWORD, terms, HERE).await.unwrap();
-    let by = broker.authenticate_bearer(session.token.as_str(), HERE).await.unwrap();
-    broker.put_queue(&by, "empty", QueueChange::default()).await.unwrap();
+    let session = broker.access.log_in("ana", PASSWORD, terms, HERE).await.unwrap();
+    let by = broker.access.authenticate_bearer(session.token.as_str(), HERE).await.unwrap();
+    broker.objects.put_queue(&by, "empty", QueueChange::default()).await.unwrap();
     let [calls, ..] = cost((&cluster, &metrics), "deletion of an empty queue", 1, async || {
-        let deleted = broker.delete_queue(&by, "empty", Messages::Refuse, None).await;
+        let deleted = broker.objects.delete_queue(&by, "empty", Messages::Refuse, None).await;
         assert_eq!(deleted, Ok(Deleted::Gone));
     })
     .await;

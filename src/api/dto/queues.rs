@@ -215,19 +215,19 @@ impl QueueView {
     #[must_use]
     pub fn new(broker: &Broker, by: &Caller, entry: Entry<Queue>) -> Self {
         let queue = &entry.value;
-        let links = broker.links_into(entry.record.generation).into_iter();
+        let links = broker.objects.links_into(entry.record.generation).into_iter();
         let links: Vec<_> =
             links.map(|(topic, subscription)| LinkView { topic, subscription }).collect();
         Self {
             linked_from: (!links.is_empty()).then_some(links),
             // An owner who is gone while his queues are being deleted has no name any more.
-            owner: broker.user_name(queue.owner).unwrap_or_default(),
+            owner: broker.access.user_name(queue.owner).unwrap_or_default(),
             state: if queue.ending == record::Ending::Drain { "draining" } else { "live" }
                 .to_owned(),
             created_at: Time(queue.created_ms),
             updated_at: Time(queue.updated_ms),
             etag: broker::etag(&entry.record),
-            my_rights: rights(broker.rights_on(by, queue)),
+            my_rights: rights(broker.access.rights_on(by, queue)),
             config: queue.config.clone().into(),
             name: entry.name,
             stats: None,

@@ -201,12 +201,12 @@ impl SubscriptionView {
     #[must_use]
     pub fn new(broker: &Broker, topic: &str, entry: Entry<Subscription>) -> Self {
         let subscription = entry.value;
-        let suspension = broker.suspension_in(topic, &subscription);
+        let suspension = broker.objects.suspension_in(topic, &subscription);
         Self {
             topic: topic.to_owned(),
             name: entry.name,
             // A creator who is gone has no name any more, while the subscription is being deleted.
-            owner: broker.user_name(subscription.owner).unwrap_or_default(),
+            owner: broker.access.user_name(subscription.owner).unwrap_or_default(),
             status: if suspension.is_some() { "suspended" } else { "active" }.to_owned(),
             status_detail: suspension.map(str::to_owned),
             created_at: Time(subscription.created_ms),

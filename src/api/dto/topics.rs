@@ -129,14 +129,14 @@ impl TopicView {
     #[must_use]
     pub fn new(broker: &Broker, by: &Caller, entry: Entry<Topic>) -> Self {
         let topic = &entry.value;
-        let count = broker.count_subscriptions(&entry.record);
+        let count = broker.objects.count_subscriptions(&entry.record);
         Self {
             // An owner who is gone while his topics are being deleted has no name any more.
-            owner: broker.user_name(topic.owner).unwrap_or_default(),
+            owner: broker.access.user_name(topic.owner).unwrap_or_default(),
             created_at: Time(topic.created_ms),
             updated_at: Time(topic.updated_ms),
             etag: broker::etag(&entry.record),
-            my_rights: rights(broker.rights_on(by, topic)),
+            my_rights: rights(broker.access.rights_on(by, topic)),
             config: topic.config.clone().into(),
             subscription_count: i32::try_from(count).unwrap_or(i32::MAX),
             name: entry.name,

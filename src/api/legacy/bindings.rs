@@ -44,7 +44,7 @@ pub fn declared<T>(
 /// # Errors
 /// 400 when there is none of that name.
 pub async fn own_queue(broker: &Broker, by: &Caller, name: &str) -> Result<Entry<Queue>, Refused> {
-    match broker.get_queue(by, name).await {
+    match broker.objects.get_queue(by, name).await {
         Ok(entry) if entry.value.owner == by.user => Ok(entry),
         Ok(_) | Err(Refusal::QueueNotFound | Refusal::Forbidden { .. }) => {
             Err(Refused::new(400, format!("No tiene una cola con el nombre {name}.")))
@@ -64,12 +64,15 @@ pub async fn associate(
     queue: &Entry<Queue>,
 ) -> Result<(), Refused> {
     let taken = || Refused::new(409, format!("La cola {} ya tiene una asociación.", queue.name));
-    if !broker.links_into(queue.record.generation).is_empty() {
+    if !broker.objects.links_into(queue.record.generation).is_empty() {
         return Err(taken());
     }
     let deliver_to = Some(queue.name.clone());
     let change = SubscriptionChange { deliver_to, ..SubscriptionChange::default() };
-    declared(Box::pin(broker.put_subscription(by, topic, &queue.name, &change)).await, taken)
+    declared(
+        Box::pin(broker.objects.put_subscription(by, topic, &queue.name, &change)).await,
+        taken,
+    )
 }
 
 /// Takes the associations of a queue away, before it goes itself.
@@ -77,8 +80,8 @@ pub async fn associate(
 /// # Errors
 /// Whatever keeps the caller from it; what is gone already is fine.
 pub async fn dissociate(broker: &Broker, by: &Caller, queue: &Entry<Queue>) -> Result<(), Refused> {
-    for (topic, name) in broker.links_into(queue.record.generation) {
-        match Box::pin(broker.delete_subscription(by, &topic, &name, None)).await {
+    for (topic, name) in broker.objects.links_into(queue.record.generation) {
+        match Box::pin(broker.objects.delete_subscription(by, &topic, &name, None)).await {
             // Another user's subscription: its owner may delete it, and sees in it that its queue is gone.
             Ok(())
             | Err(
@@ -103,14 +106,14 @@ pub async fn open_exchange(
     exchange: &str,
 ) -> Result<String, Refused> {
     let topic = topic_of(exchange);
-    match broker.get_topic(by, &topic).await {
+    match broker.objects.get_topic(by, &topic).await {
         // An existing topic has the rights that its owner gave it.
         Ok(_) | Err(Refusal::Forbidden { .. }) => {}
         Err(Refusal::TopicNotFound) => {
-            let put = Box::pin(broker.put_topic(by, &topic, TopicChange::default())).await;
+            let put = Box::pin(broker.objects.put_topic(by, &topic, TopicChange::default())).await;
             if is_new(put)? {
                 let rights = [Right::Publish, Right::Subscribe];
-                Box::pin(broker.put_topic_grant(by, &topic, "*", rights)).await?;
+                Box::pin(broker.objects.put_topic_grant(by, &topic, "*", rights)).await?;
             }
         }
         Err(other) => return Err(other.into()),

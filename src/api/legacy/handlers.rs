@@ -63,7 +63,8 @@ async fn register(request: &Request, given: &Given, here: &Here) -> Answer {
     let by = session::caller(request, here).await.ok().flatten();
     let (broker, name) = (&here.app.broker, given.text("username"));
     let password = given.text("password");
-    let registered = Box::pin(broker.register(by.as_ref(), here.origin(), name, password)).await;
+    let registered =
+        Box::pin(broker.access.register(by.as_ref(), here.origin(), name, password)).await;
     match registered {
         Ok(_) => {}
         Err(Refusal::NameTaken { .. }) => {
@@ -77,7 +78,8 @@ async fn register(request: &Request, given: &Given, here: &Here) -> Answer {
 async fn log_in(given: &Given, here: &Here) -> Result<Begun, Refused> {
     let terms = SessionTerms { ttl_seconds: limits::SESSION_SECONDS_DEFAULT, bound: false };
     let (name, password) = (given.text("username"), given.text("password"));
-    let token = Box::pin(here.app.broker.log_in(name, password, terms, here.origin())).await?;
+    let token =
+        Box::pin(here.app.broker.access.log_in(name, password, terms, here.origin())).await?;
     let user = token.user_name.clone();
     let _ = here.user.set(user.clone());
     Ok(Begun { user, token })
@@ -93,7 +95,7 @@ async fn log_out(request: &Request, here: &Here) -> Answer {
     let session = caller.filter(|by| matches!(by.credential, Credential::Session { .. }));
     let said = match session {
         Some(by) => {
-            here.app.broker.log_out_current(&by).await?;
+            here.app.broker.access.log_out_current(&by).await?;
             Said::new(format!("Hasta luego, {}.", by.name))
         }
         None => Said::new("No había una sesión abierta."),
@@ -139,7 +141,8 @@ impl Call<'_> {
 
     async fn create_queue(&self) -> Answer {
         let name = self.queue();
-        let put = Box::pin(self.broker.put_queue(self.by, name, QueueChange::default())).await;
+        let put =
+            Box::pin(self.broker.objects.put_queue(self.by, name, QueueChange::default())).await;
         let taken = || Refused::new(400, format!("Ya existe una cola con el nombre {name}."));
         declared(put, taken)?;
         Ok(Said::new(format!("La cola {name} está lista.")))
@@ -147,7 +150,8 @@ impl Call<'_> {
 
     async fn create_topic(&self) -> Answer {
         let name = self.topic();
-        let put = Box::pin(self.broker.put_topic(self.by, name, TopicChange::default())).await;
+        let put =
+            Box::pin(self.broker.objects.put_topic(self.by, name, TopicChange::default())).await;
         let taken = || Refused::new(403, format!("Ya existe un tópico con el nombre {name}."));
         declared(put, taken)?;
         Ok(Said::new(format!("El tópico {name} está listo.")))
@@ -165,7 +169,11 @@ impl Call<'_> {
 
     async fn subscribe(&self) -> Answer {
         let topic = self.topic();
-        self.broker.get_topic(self.by, topic).await.map_err(|refusal| self.no_topic(refusal))?;
+        self.broker
+            .objects
+            .get_topic(self.by, topic)
+            .await
+            .map_err(|refusal| self.no_topic(refusal))?;
         let queue = bindings::own_queue(self.broker, self.by, self.queue()).await?;
         bindings::associate(self.broker, self.by, topic, &queue).await?;
         Ok(Said::new(format!("La cola {} recibe lo que se publica en {topic}.", queue.name)))
@@ -205,7 +213,8 @@ impl Call<'_> {
     ) -> Result<Answer, Refusal> {
         let message = OutgoingMessage::of(Body::Text(message));
         let (by, all) = (self.by, Durability::Quorum);
-        let published = self.broker.publish(by, topic, vec![message], all, require_route, None);
+        let published =
+            self.broker.messages.publish(by, topic, vec![message], all, require_route, None);
         let mut published = Box::pin(published).await?;
         let Some(published) = published.pop() else {
             return Ok(Err(Refused::new(500, "Algo falló en el servidor.")));
@@ -226,11 +235,11 @@ impl Call<'_> {
         let (mut lines, mut queues, mut cursor) = (Vec::new(), Vec::new(), None);
         loop {
             let (by, me) = (self.by, Some(self.by.name.as_str()));
-            let page = self.broker.list_queues(by, me, "", cursor.as_deref(), PAGE).await?;
-            let counted = Box::pin(self.broker.queues_stats(&page.items)).await;
+            let page = self.broker.objects.list_queues(by, me, "", cursor.as_deref(), PAGE).await?;
+            let counted = Box::pin(self.broker.messages.queues_stats(&page.items)).await;
             for (entry, stats) in page.items.iter().zip(counted) {
                 let stats = stats?;
-                let topics = self.broker.links_into(entry.record.generation);
+                let topics = self.broker.objects.links_into(entry.record.generation);
                 let topic = topics.first().map(|(topic, _)| topic.as_str());
                 let (associated, kind) = match topic.map(|topic| (topic, exchange_of(topic))) {
                     None => ("", ""),
@@ -256,7 +265,7 @@ impl Call<'_> {
         let (mut lines, mut topics, mut cursor) = (Vec::new(), Vec::new(), None);
         loop {
             let (by, me) = (self.by, Some(self.by.name.as_str()));
-            let page = self.broker.list_topics(by, me, "", cursor.as_deref(), PAGE).await?;
+            let page = self.broker.objects.list_topics(by, me, "", cursor.as_deref(), PAGE).await?;
             for entry in page.items.iter().filter(|entry| exchange_of(&entry.name).is_none()) {
                 let subscribers = self.subscribers(&entry.name).await?;
                 lines.push(entry.name.clone());
@@ -272,8 +281,11 @@ impl Call<'_> {
     async fn subscribers(&self, topic: &str) -> Result<Vec<String>, Refused> {
         let (mut names, mut cursor) = (Vec::new(), None);
         loop {
-            let listed =
-                self.broker.list_subscriptions(self.by, topic, cursor.as_deref(), PAGE).await;
+            let listed = self
+                .broker
+                .objects
+                .list_subscriptions(self.by, topic, cursor.as_deref(), PAGE)
+                .await;
             let page = match listed {
                 Ok(page) => page,
                 // The topic was deleted while the list was made.
@@ -298,7 +310,8 @@ impl Call<'_> {
             key: None,
         };
         let source = Source::Queue(self.queue());
-        let received = Box::pin(self.broker.receive(self.by, source, request, || {})).await;
+        let received =
+            Box::pin(self.broker.messages.receive(self.by, source, request, || {})).await;
         let received = received.map_err(|refusal| not_yours("la cola", self.queue(), refusal))?;
         let Some(message) = received.into_iter().next() else {
             return Ok(Said::new("No hay mensajes en la cola.").with("empty", true));
@@ -314,11 +327,11 @@ impl Call<'_> {
     async fn delete_queue(&self) -> Answer {
         let name = self.queue();
         let refused = |refusal| not_yours("la cola", name, refusal);
-        let queue = self.broker.get_queue(self.by, name).await.map_err(refused)?;
+        let queue = self.broker.objects.get_queue(self.by, name).await.map_err(refused)?;
         if queue.value.owner == self.by.user || self.by.admin {
             bindings::dissociate(self.broker, self.by, &queue).await?;
         }
-        let deleted = self.broker.delete_queue(self.by, name, Messages::Discard, None);
+        let deleted = self.broker.objects.delete_queue(self.by, name, Messages::Discard, None);
         match Box::pin(deleted).await.map_err(refused)? {
             Deleted::Gone | Deleted::Draining => {
                 Ok(Said::new(format!("La cola {name} se eliminó.")))
@@ -328,7 +341,7 @@ impl Call<'_> {
 
     async fn delete_topic(&self) -> Answer {
         let name = self.topic();
-        let deleted = Box::pin(self.broker.delete_topic(self.by, name, false, None)).await;
+        let deleted = Box::pin(self.broker.objects.delete_topic(self.by, name, false, None)).await;
         deleted.map_err(|refusal| not_yours("el tópico", name, refusal))?;
         Ok(Said::new(format!("El tópico {name} se eliminó.")))
     }

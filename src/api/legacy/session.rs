@@ -50,7 +50,8 @@ pub async fn caller(request: &Request, here: &Here) -> Result<Option<Caller>, Re
         Some(caller) => Some(caller),
         None => match cookie(request) {
             Some(token) => {
-                let caller = here.app.broker.authenticate_bearer(&token, here.origin()).await?;
+                let caller =
+                    here.app.broker.access.authenticate_bearer(&token, here.origin()).await?;
                 let _ = here.user.set(caller.name.to_string());
                 Some(caller)
             }

@@ -74,7 +74,7 @@ async fn open(
         window: Window::Unsettled(usize::try_from(max).unwrap_or(1)),
     };
     let broker = &auth.app.broker;
-    let consumer = broker.consume(auth.caller.clone(), terms).await?;
+    let consumer = broker.messages.consume(auth.caller.clone(), terms).await?;
     let place = auth.app.places.take("event_stream")?;
     let feed = Feed { consumer, at: At::Beginning, _place: place };
     Ok(EventStream(Body::from_bytes_stream(events(feed))))

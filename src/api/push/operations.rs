@@ -28,22 +28,22 @@ fn about_frame(refusal: Refusal) -> Problem {
 
 /// Does what the REST routes do.
 pub(super) async fn perform(broker: &Arc<Broker>, by: &Caller, op: Op) -> Result<Outcome, Problem> {
-    broker.revalidate(by).await?;
+    broker.access.revalidate(by).await?;
     let settle = async |settlement: Settlement| {
-        let source = broker.source_of_receipt(&settlement.receipt).await?;
+        let source = broker.messages.source_of_receipt(&settlement.receipt).await?;
         settle_one(broker, by, source.as_source(), settlement).await
     };
     match op {
         Op::Send(it) => {
             let messages = it.messages.into_iter().map(Into::into).collect();
             let key = it.idempotency_key.as_deref();
-            let sent = broker.send(by, &it.queue, messages, Durability::Quorum, key).await;
+            let sent = broker.messages.send(by, &it.queue, messages, Durability::Quorum, key).await;
             judge_batch(sent.map_err(about_frame)?).map(Outcome::Sent)
         }
         Op::Publish(it) => {
             let messages = it.messages.into_iter().map(Into::into).collect();
             let (durability, key) = (Durability::Quorum, it.idempotency_key.as_deref());
-            let publish = broker.publish(by, &it.topic, messages, durability, false, key);
+            let publish = broker.messages.publish(by, &it.topic, messages, durability, false, key);
             judge_published(publish.await.map_err(about_frame)?).map(Outcome::Published)
         }
         Op::Ack(it) => {

@@ -183,12 +183,13 @@ async fn hello(socket: &mut Socket, here: &Here) -> Result<Caller, Leaving> {
     };
     let text = tokio::select! {
         text = timeout(limits::HELLO_TIME, first) => text.map_err(|_| Leaving::Unauthenticated)??,
-        () = broker.stopping() => return Err(Leaving::Stopping),
+        () = broker.messages.stopping() => return Err(Leaving::Stopping),
     };
     let (reference, op) = frames::read(&text);
     drop(socket.get_mut().take());
     let caller = match op {
         Ok(Op::Hello(hello)) => broker
+            .access
             .authenticate_bearer(hello.token.as_str(), here.origin())
             .await
             .map_err(Problem::from),
@@ -320,7 +321,7 @@ impl Connection {
         loop {
             let has_room = self.operations.len() < limits::CONNECTION_OPERATIONS_MAX;
             tokio::select! {
-                () = broker.stopping() => return Err(Leaving::Stopping),
+                () = broker.messages.stopping() => return Err(Leaving::Stopping),
                 _ = ticks.tick() => {
                     self.tidy()?;
                     if pinged.elapsed() >= limits::PING_PERIOD {
@@ -337,7 +338,7 @@ impl Connection {
 
     /// Checks the credentials and the client's silence, and forgets consumers that are done.
     fn tidy(&mut self) -> Result<(), Leaving> {
-        if !self.here.app.broker.is_current(&self.caller) {
+        if !self.here.app.broker.access.is_current(&self.caller) {
             return Err(Leaving::Unauthenticated);
         }
         if self.heard.elapsed() >= limits::SILENCE_TIME {
@@ -395,7 +396,7 @@ impl Connection {
                 Err(Leaving::Closed { well })
             }
             Some(Ok(Message::Text(text))) => {
-                if !self.here.app.broker.is_current(&self.caller) {
+                if !self.here.app.broker.access.is_current(&self.caller) {
                     return Err(Leaving::Unauthenticated);
                 }
                 self.operate(&text, held).await
@@ -468,7 +469,7 @@ impl Connection {
             lease_seconds: wanted.lease_seconds,
             window: Window::Credit(usize::try_from(wanted.credit).unwrap_or(0)),
         };
-        let consumer = self.here.app.broker.consume(self.caller.clone(), terms).await?;
+        let consumer = self.here.app.broker.messages.consume(self.caller.clone(), terms).await?;
         self.last_consumer += 1;
         let name = self.last_consumer;
         self.consumers.insert(name, consumer.handle());

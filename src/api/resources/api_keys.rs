@@ -25,7 +25,8 @@ impl ApiKeys {
         let expires_ms = expires_at.map(|time| time.0);
         let scopes = scopes.map(|scopes| scopes.into_iter().map(Right::from).collect());
         let broker = &auth.app.broker;
-        let (secret, key) = broker.create_api_key(&auth.caller, &name, expires_ms, scopes).await?;
+        let (secret, key) =
+            broker.access.create_api_key(&auth.caller, &name, expires_ms, scopes).await?;
         Ok(Answer::created(ApiKeyCreated::new(Secret::new(secret.as_str()), key)))
     }
 
@@ -40,7 +41,7 @@ impl ApiKeys {
         cursor: Query<Cursor>,
     ) -> Result<Answer<ApiKeyPage>, Problem> {
         let broker = &auth.app.broker;
-        let page = broker.list_api_keys(&auth.caller, cursor.text(), limit.get()).await?;
+        let page = broker.access.list_api_keys(&auth.caller, cursor.text(), limit.get()).await?;
         Ok(Answer::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
     }
 
@@ -52,7 +53,7 @@ impl ApiKeys {
         /// The key's id, from `list_api_keys`.
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<Empty, Problem> {
-        auth.app.broker.delete_api_key(&auth.caller, &api_key_id.0.0).await?;
+        auth.app.broker.access.delete_api_key(&auth.caller, &api_key_id.0.0).await?;
         Ok(Empty::done())
     }
 }

@@ -29,7 +29,7 @@ impl Browsing {
         message_id: Path<MessageSegment>,
     ) -> Result<Answer<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
-        let message = broker.get_message(&auth.caller, source, &message_id.0.0).await?;
+        let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(Answer::ok(BrowsedMessage::new(message, true)))
     }
 
@@ -48,7 +48,7 @@ impl Browsing {
         message_id: Path<MessageSegment>,
     ) -> Result<Empty, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
-        broker.delete_message(&auth.caller, source, &message_id.0.0).await?;
+        broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(Empty::done())
     }
 
@@ -63,6 +63,6 @@ impl Browsing {
     ) -> Result<Answer<RedriveResult>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let max = body.0.max_messages.unwrap_or(limits::REDRIVE_BATCH_DEFAULT);
-        Ok(Answer::ok(broker.redrive(&auth.caller, source, max).await?.into()))
+        Ok(Answer::ok(broker.messages.redrive(&auth.caller, source, max).await?.into()))
     }
 }

@@ -26,7 +26,8 @@ impl Grants {
         cursor: Query<Cursor>,
     ) -> Result<Answer<GrantPage>, Problem> {
         let (broker, name) = (&auth.app.broker, &queue.0.0);
-        let page = broker.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
+        let page =
+            broker.objects.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
         Ok(Answer::ok(GrantPage::from_page(page, GrantView::from)))
     }
 
@@ -47,7 +48,7 @@ impl Grants {
     ) -> Result<Answer<GrantView>, Problem> {
         let rights = body.0.rights.into_iter().map(Right::from);
         let (broker, by) = (&auth.app.broker, &auth.caller);
-        let grant = broker.put_grant(by, &queue.0.0, &username.0.0, rights).await?;
+        let grant = broker.objects.put_grant(by, &queue.0.0, &username.0.0, rights).await?;
         Ok(Answer::ok(grant.into()))
     }
 
@@ -65,7 +66,7 @@ impl Grants {
         /// The user's name, or `*` for every user.
         username: Path<GranteeSegment>,
     ) -> Result<Empty, Problem> {
-        auth.app.broker.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
+        auth.app.broker.objects.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
         Ok(Empty::done())
     }
 }

@@ -41,7 +41,8 @@ impl Messages {
         let messages = body.0.messages.into_iter().map(Into::into).collect();
         let (broker, by) = (&auth.app.broker, &auth.caller);
         judge_batch(
-            Box::pin(broker.send(by, &queue.0.0, messages, durability, key.0.as_deref())).await?,
+            Box::pin(broker.messages.send(by, &queue.0.0, messages, durability, key.0.as_deref()))
+                .await?,
         )
         .map(Answer::created)
     }
@@ -64,7 +65,8 @@ impl Messages {
     ) -> Result<Answer<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let state = state.0.map(Into::into);
-        let browsing = broker.browse(&auth.caller, source, state, cursor.text(), limit.get());
+        let browsing =
+            broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
         let with_body = include.0 == Some(MessageInclude::Body);
         let item = |message| BrowsedMessage::new(message, with_body);
         Ok(Answer::ok(MessagePage::from_page(browsing.await?, item)))
@@ -78,7 +80,7 @@ impl Messages {
         /// The queue's name.
         queue: Path<QueueSegment>,
     ) -> Result<Answer<PurgeResult>, Problem> {
-        let purging = auth.app.broker.purge(&auth.caller, Source::Queue(&queue.0.0));
+        let purging = auth.app.broker.messages.purge(&auth.caller, Source::Queue(&queue.0.0));
         let purged_count = purging.await?;
         Ok(Answer::ok(PurgeResult { purged_count, approximate: false }))
     }
@@ -117,7 +119,7 @@ pub(super) async fn receive_from(
         paused = paused.take().or_else(|| auth.slot.as_ref().map(InFlight::pause));
     };
     let broker = &auth.app.broker;
-    let messages = broker.receive(&auth.caller, source, request, idle).await?;
+    let messages = broker.messages.receive(&auth.caller, source, request, idle).await?;
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
     Ok(Answer::ok(ReceiveResponse { messages }))
 }

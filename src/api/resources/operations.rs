@@ -16,13 +16,13 @@ impl Operations {
     /// The cluster's nodes, and what is wrong with them
     #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
     async fn cluster(&self, auth: Auth) -> Answer<ClusterView> {
-        Answer::ok(auth.app.broker.cluster().await.into())
+        Answer::ok(auth.app.broker.cluster.state().await.into())
     }
 
     /// Which nodes are members
     #[oai(path = "/v1/cluster/layout", method = "get", operation_id = "get_layout")]
     async fn layout(&self, auth: Auth) -> Result<Answer<LayoutView>, Problem> {
-        Ok(Answer::ok(auth.app.broker.layout(&auth.caller).await?.into()))
+        Ok(Answer::ok(auth.app.broker.cluster.layout(&auth.caller).await?.into()))
     }
 
     /// Change which nodes are members
@@ -33,14 +33,14 @@ impl Operations {
         body: Body<LayoutChangeRequest>,
     ) -> Result<Answer<LayoutChange>, Problem> {
         let ordered = body.0.order();
-        let change = auth.app.broker.change_layout(&auth.caller, ordered).await?.into();
+        let change = auth.app.broker.cluster.change_layout(&auth.caller, ordered).await?.into();
         Ok(if ordered.is_dry { Answer::ok(change) } else { Answer::accepted(change) })
     }
 
     /// What the node does by itself, and how that goes
     #[oai(path = "/v1/cluster/workers", method = "get", operation_id = "list_workers")]
     async fn workers(&self, auth: Auth) -> Result<Answer<WorkerPage>, Problem> {
-        let page = auth.app.broker.list_workers(&auth.caller).await?;
+        let page = auth.app.broker.cluster.list_workers(&auth.caller).await?;
         Ok(Answer::ok(WorkerPage::from_page(page, WorkerView::from)))
     }
 
@@ -56,7 +56,8 @@ impl Operations {
         if let Some(problem) = here.app.ready.borrow().problem() {
             return Err(problem);
         }
-        let problems = Some(here.app.broker.own_problems()).filter(|problems| !problems.is_empty());
+        let problems =
+            Some(here.app.broker.cluster.own_problems()).filter(|problems| !problems.is_empty());
         Ok(Answer::ok(Readiness { ready: true, problems }))
     }
 

@@ -24,7 +24,8 @@ impl Queues {
         body: Body<QueueConfig>,
     ) -> Result<Answer<QueueView>, Problem> {
         let broker = &auth.app.broker;
-        let (created, entry) = broker.put_queue(&auth.caller, &queue.0.0, body.0.into()).await?;
+        let (created, entry) =
+            broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.into()).await?;
         Ok(view(if created { Answer::created } else { Answer::ok }, &auth, entry))
     }
 
@@ -50,11 +51,14 @@ impl Queues {
         };
         let (broker, by) = (&auth.app.broker, &auth.caller);
         let prefix = prefix.text().unwrap_or_default();
-        let page = broker.list_queues(by, owner, prefix, cursor.text(), limit.get()).await?;
+        let page =
+            broker.objects.list_queues(by, owner, prefix, cursor.text(), limit.get()).await?;
         let mut stats = Vec::new();
         if include.0 == Some(QueueInclude::Stats) {
             // One that cannot be counted now is listed without.
-            stats.extend(broker.queues_stats(&page.items).await.into_iter().map(Result::ok));
+            stats.extend(
+                broker.messages.queues_stats(&page.items).await.into_iter().map(Result::ok),
+            );
         }
         let mut stats = stats.into_iter();
         let item = |entry| QueueView {
@@ -73,8 +77,8 @@ impl Queues {
         queue: Path<QueueSegment>,
     ) -> Result<Answer<QueueView>, Problem> {
         let broker = &auth.app.broker;
-        let entry = broker.get_queue(&auth.caller, &queue.0.0).await?;
-        let stats = Some(broker.queue_stats(&entry).await?.into());
+        let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
+        let stats = Some(broker.messages.queue_stats(&entry).await?.into());
         let view = QueueView { stats, ..QueueView::new(broker, &auth.caller, entry) };
         let etag = view.etag.clone();
         Ok(Answer::ok(view).etag(&etag))
@@ -94,7 +98,8 @@ impl Queues {
     ) -> Result<Answer<QueueView>, Problem> {
         let (broker, name) = (&auth.app.broker, &queue.0.0);
         let change = body.0.into();
-        let entry = broker.update_queue(&auth.caller, name, change, if_match.etag()).await?;
+        let entry =
+            broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
         Ok(view(Answer::ok, &auth, entry))
     }
 
@@ -117,7 +122,7 @@ impl Queues {
             DeletionMode::Refuse => Messages::Refuse,
         };
         let (broker, name) = (&auth.app.broker, &queue.0.0);
-        match broker.delete_queue(&auth.caller, name, messages, if_match.etag()).await? {
+        match broker.objects.delete_queue(&auth.caller, name, messages, if_match.etag()).await? {
             Deleted::Gone => Ok(Empty::done()),
             Deleted::Draining => Ok(Empty::begun()),
         }

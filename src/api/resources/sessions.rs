@@ -25,7 +25,7 @@ impl Sessions {
         let terms =
             SessionTerms { ttl_seconds: request.ttl(), bound: request.bind_ip.unwrap_or(false) };
         let (name, password) = (&request.username, request.password.as_str());
-        let session = broker.log_in(name, password, terms, here.origin()).await?;
+        let session = broker.access.log_in(name, password, terms, here.origin()).await?;
         let _ = here.user.set(session.user_name.clone());
         Ok(Answer::created(session.into()))
     }
@@ -45,14 +45,14 @@ impl Sessions {
             _ => None,
         };
         let broker = &auth.app.broker;
-        let page = broker.list_sessions(&auth.caller, cursor.text(), limit.get()).await?;
+        let page = broker.access.list_sessions(&auth.caller, cursor.text(), limit.get()).await?;
         Ok(Answer::ok(SessionPage::from_page(page, |session| SessionView::new(session, current))))
     }
 
     /// Log out
     #[oai(path = "/sessions/current", method = "delete", operation_id = "delete_current_session")]
     async fn delete_current(&self, auth: Auth) -> Result<Empty, Problem> {
-        auth.app.broker.log_out_current(&auth.caller).await?;
+        auth.app.broker.access.log_out_current(&auth.caller).await?;
         Ok(Empty::done())
     }
 
@@ -64,7 +64,7 @@ impl Sessions {
         /// The session's id, from `list_sessions`.
         session_id: Path<SessionSegment>,
     ) -> Result<Empty, Problem> {
-        auth.app.broker.delete_session(&auth.caller, &session_id.0.0).await?;
+        auth.app.broker.access.delete_session(&auth.caller, &session_id.0.0).await?;
         Ok(Empty::done())
     }
 }

@@ -108,7 +108,7 @@ pub(super) async fn settle_all(
 ) -> Result<Answer<SettlementResponse>, Problem> {
     let (places, settlements) = body.split();
     let names: Vec<_> = places.iter().map(|p| (p.action.word(), p.index)).collect();
-    let settling = auth.app.broker.settle(&auth.caller, source, settlements);
+    let settling = auth.app.broker.messages.settle(&auth.caller, source, settlements);
     let verdicts = settling.await.map_err(|refusal| match refusal {
         Refusal::Invalid(faults) => Problem::faults(placed(faults, &names)),
         other => other.into(),
@@ -147,7 +147,7 @@ pub(in crate::api) async fn settle_one(
     source: Source<'_>,
     settlement: Settlement,
 ) -> Result<Option<Lease>, Problem> {
-    let settling = broker.settle(by, source, vec![settlement]);
+    let settling = broker.messages.settle(by, source, vec![settlement]);
     let verdicts = settling.await.map_err(|refusal| match refusal {
         Refusal::Invalid(mut faults) => {
             for fault in &mut faults {

@@ -31,7 +31,8 @@ impl Subscriptions {
     ) -> Result<Answer<SubscriptionView>, Problem> {
         let (topic, name, given) = (&topic.0.0, &subscription.0.0, body.0.into());
         let broker = &auth.app.broker;
-        let (created, entry) = broker.put_subscription(&auth.caller, topic, name, &given).await?;
+        let (created, entry) =
+            broker.objects.put_subscription(&auth.caller, topic, name, &given).await?;
         Ok(view(if created { Answer::created } else { Answer::ok }, &auth, topic, entry))
     }
 
@@ -53,7 +54,7 @@ impl Subscriptions {
     ) -> Result<Answer<SubscriptionPage>, Problem> {
         let (broker, topic) = (&auth.app.broker, &topic.0.0);
         let by = &auth.caller;
-        let page = broker.list_subscriptions(by, topic, cursor.text(), limit.get()).await?;
+        let page = broker.objects.list_subscriptions(by, topic, cursor.text(), limit.get()).await?;
         let item = |entry| SubscriptionView::new(broker, topic, entry);
         Ok(Answer::ok(SubscriptionPage::from_page(page, item)))
     }
@@ -74,8 +75,8 @@ impl Subscriptions {
     ) -> Result<Answer<SubscriptionView>, Problem> {
         let (topic, name) = (&topic.0.0, &subscription.0.0);
         let broker = &auth.app.broker;
-        let entry = broker.get_subscription(&auth.caller, topic, name).await?;
-        let stats = Some(broker.subscription_stats(&entry).await?.into());
+        let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
+        let stats = Some(broker.messages.subscription_stats(&entry).await?.into());
         let view = SubscriptionView { stats, ..SubscriptionView::new(broker, topic, entry) };
         let etag = view.etag.clone();
         Ok(Answer::ok(view).etag(&etag))
@@ -101,7 +102,8 @@ impl Subscriptions {
     ) -> Result<Answer<SubscriptionView>, Problem> {
         let (topic, name, change) = (&topic.0.0, &subscription.0.0, body.0.into());
         let (broker, by) = (&auth.app.broker, &auth.caller);
-        let entry = broker.update_subscription(by, topic, name, &change, if_match.etag()).await?;
+        let entry =
+            broker.objects.update_subscription(by, topic, name, &change, if_match.etag()).await?;
         Ok(view(Answer::ok, &auth, topic, entry))
     }
 
@@ -124,7 +126,7 @@ impl Subscriptions {
     ) -> Result<Empty, Problem> {
         let (topic, name) = (&topic.0.0, &subscription.0.0);
         let broker = &auth.app.broker;
-        broker.delete_subscription(&auth.caller, topic, name, if_match.etag()).await?;
+        broker.objects.delete_subscription(&auth.caller, topic, name, if_match.etag()).await?;
         Ok(Empty::done())
     }
 }

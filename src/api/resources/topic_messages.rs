@@ -60,7 +60,8 @@ impl TopicMessages {
         let (broker, by) = (&auth.app.broker, &auth.caller);
         let (route, key) = (require_route.get(), key.0.as_deref());
         let publish =
-            Box::pin(broker.publish(by, &topic.0.0, messages, durability, route, key)).await?;
+            Box::pin(broker.messages.publish(by, &topic.0.0, messages, durability, route, key))
+                .await?;
         judge_published(publish).map(Answer::created)
     }
 
@@ -89,7 +90,8 @@ impl TopicMessages {
     ) -> Result<Answer<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let state = state.0.map(Into::into);
-        let browsing = broker.browse(&auth.caller, source, state, cursor.text(), limit.get());
+        let browsing =
+            broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
         let with_body = include.0 == Some(MessageInclude::Body);
         let item = |message| BrowsedMessage::new(message, with_body);
         Ok(Answer::ok(MessagePage::from_page(browsing.await?, item)))
@@ -109,7 +111,7 @@ impl TopicMessages {
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<Answer<PurgeResult>, Problem> {
-        let purging = auth.app.broker.purge(&auth.caller, source(&topic, &subscription));
+        let purging = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
         let purged_count = purging.await?;
         Ok(Answer::ok(PurgeResult { purged_count, approximate: false }))
     }
@@ -131,7 +133,7 @@ impl TopicMessages {
         message_id: Path<MessageSegment>,
     ) -> Result<Answer<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
-        let message = broker.get_message(&auth.caller, source, &message_id.0.0).await?;
+        let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(Answer::ok(BrowsedMessage::new(message, true)))
     }
 

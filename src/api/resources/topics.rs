@@ -27,7 +27,8 @@ impl Topics {
         body: Body<TopicConfig>,
     ) -> Result<Answer<TopicView>, Problem> {
         let broker = &auth.app.broker;
-        let (created, entry) = broker.put_topic(&auth.caller, &topic.0.0, body.0.into()).await?;
+        let (created, entry) =
+            broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.into()).await?;
         Ok(view(if created { Answer::created } else { Answer::ok }, &auth, entry))
     }
 
@@ -53,12 +54,13 @@ impl Topics {
         };
         let (broker, by) = (&auth.app.broker, &auth.caller);
         let prefix = prefix.text().unwrap_or_default();
-        let page = broker.list_topics(by, owner, prefix, cursor.text(), limit.get()).await?;
+        let page =
+            broker.objects.list_topics(by, owner, prefix, cursor.text(), limit.get()).await?;
         let mut stats = Vec::new();
         if include.0 == Some(TopicInclude::Stats) {
             for entry in &page.items {
                 // One that cannot be counted now is listed without.
-                stats.push(broker.topic_stats(entry).await.ok());
+                stats.push(broker.messages.topic_stats(entry).await.ok());
             }
         }
         let mut stats = stats.into_iter();
@@ -78,8 +80,8 @@ impl Topics {
         topic: Path<TopicSegment>,
     ) -> Result<Answer<TopicView>, Problem> {
         let broker = &auth.app.broker;
-        let entry = broker.get_topic(&auth.caller, &topic.0.0).await?;
-        let stats = Some(broker.topic_stats(&entry).await?.into());
+        let entry = broker.objects.get_topic(&auth.caller, &topic.0.0).await?;
+        let stats = Some(broker.messages.topic_stats(&entry).await?.into());
         let view = TopicView { stats, ..TopicView::new(broker, &auth.caller, entry) };
         let etag = view.etag.clone();
         Ok(Answer::ok(view).etag(&etag))
@@ -99,7 +101,8 @@ impl Topics {
     ) -> Result<Answer<TopicView>, Problem> {
         let (broker, name) = (&auth.app.broker, &topic.0.0);
         let change = body.0.into();
-        let entry = broker.update_topic(&auth.caller, name, change, if_match.etag()).await?;
+        let entry =
+            broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
         Ok(view(Answer::ok, &auth, entry))
     }
 
@@ -118,7 +121,7 @@ impl Topics {
     ) -> Result<Empty, Problem> {
         let only_empty = messages.0 == Some(TopicDeletionMode::Refuse);
         let (broker, name) = (&auth.app.broker, &topic.0.0);
-        broker.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
+        broker.objects.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
         Ok(Empty::done())
     }
 }
@@ -141,7 +144,10 @@ impl Grants {
         cursor: Query<Cursor>,
     ) -> Result<Answer<GrantPage>, Problem> {
         let (broker, name) = (&auth.app.broker, &topic.0.0);
-        let page = broker.list_topic_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
+        let page = broker
+            .objects
+            .list_topic_grants(&auth.caller, name, cursor.text(), limit.get())
+            .await?;
         Ok(Answer::ok(GrantPage::from_page(page, GrantView::from)))
     }
 
@@ -162,7 +168,7 @@ impl Grants {
     ) -> Result<Answer<GrantView>, Problem> {
         let rights = body.0.rights.into_iter().map(Right::from);
         let (broker, by) = (&auth.app.broker, &auth.caller);
-        let grant = broker.put_topic_grant(by, &topic.0.0, &username.0.0, rights).await?;
+        let grant = broker.objects.put_topic_grant(by, &topic.0.0, &username.0.0, rights).await?;
         Ok(Answer::ok(grant.into()))
     }
 
@@ -181,7 +187,7 @@ impl Grants {
         username: Path<GranteeSegment>,
     ) -> Result<Empty, Problem> {
         let (broker, by) = (&auth.app.broker, &auth.caller);
-        broker.delete_topic_grant(by, &topic.0.0, &username.0.0).await?;
+        broker.objects.delete_topic_grant(by, &topic.0.0, &username.0.0).await?;
         Ok(Empty::done())
     }
 }

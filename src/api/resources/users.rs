@@ -23,7 +23,8 @@ impl Users {
     ) -> Result<Answer<UserView>, Problem> {
         let (broker, by) = (&visitor.app.broker, visitor.caller.as_ref());
         let Registration { username, password } = body.0;
-        let user = broker.register(by, visitor.origin(), &username, password.as_str()).await?;
+        let user =
+            broker.access.register(by, visitor.origin(), &username, password.as_str()).await?;
         Ok(view(Answer::created, user))
     }
 
@@ -41,14 +42,15 @@ impl Users {
     ) -> Result<Answer<UserPage>, Problem> {
         let prefix = prefix.text().unwrap_or_default();
         let broker = &auth.app.broker;
-        let page = broker.list_users(&auth.caller, prefix, cursor.text(), limit.get()).await?;
+        let page =
+            broker.access.list_users(&auth.caller, prefix, cursor.text(), limit.get()).await?;
         Ok(Answer::ok(UserPage::from_page(page, UserView::from)))
     }
 
     /// Look at yourself
     #[oai(path = "/users/me", method = "get", operation_id = "get_current_user")]
     async fn me(&self, auth: Auth) -> Result<Answer<UserView>, Problem> {
-        let user = auth.app.broker.get_user(&auth.caller, auth.caller.name.as_str()).await?;
+        let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
         Ok(view(Answer::ok, user))
     }
 
@@ -60,7 +62,7 @@ impl Users {
         /// The user's name.
         username: Path<UserSegment>,
     ) -> Result<Answer<UserView>, Problem> {
-        let user = auth.app.broker.get_user(&auth.caller, &username.0.0).await?;
+        let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
         Ok(view(Answer::ok, user))
     }
 
@@ -78,7 +80,7 @@ impl Users {
     ) -> Result<Answer<UserView>, Problem> {
         let (broker, name) = (&auth.app.broker, &username.0.0);
         let (patch, etag) = (body.0.into(), if_match.etag());
-        let user = broker.update_user(&auth.caller, name, patch, etag).await?;
+        let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
         Ok(view(Answer::ok, user))
     }
 
@@ -99,7 +101,7 @@ impl Users {
     ) -> Result<Empty, Problem> {
         let owned = heirs(owned.0.unwrap_or(Owned::Refuse), new_owner.text())?;
         let broker = &auth.app.broker;
-        broker.delete_user(&auth.caller, &username.0.0, owned, if_match.etag()).await?;
+        broker.objects.delete_user(&auth.caller, &username.0.0, owned, if_match.etag()).await?;
         Ok(Empty::done())
     }
 }

@@ -3,8 +3,8 @@
 //! A node that has just joined, or was away, lacks the records of some users. Sessions, grants and whatever
 //! else ends with its user must not be deleted because of that.
 
+use super::Access;
 use crate::base::ids::UserId;
-use crate::broker::Broker;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -18,7 +18,7 @@ const REMEMBERED_MS: u64 = 600_000;
 #[derive(Default)]
 pub(in crate::broker) struct Missed(Mutex<BTreeMap<UserId, u64>>);
 
-impl Broker {
+impl Access {
     /// Whether a user was deleted for certain. `false` may become `true` later, so callers ask again.
     pub(in crate::broker) fn is_gone(&self, user: UserId) -> bool {
         if self.catalog.user_by_id(user).is_some() || self.catalog.is_partial() {
@@ -36,7 +36,7 @@ impl Broker {
 }
 
 #[cfg(test)]
-impl Broker {
+impl Access {
     /// Makes a user's record count as missing for long enough.
     pub(crate) fn has_long_missed(&self, user: UserId) {
         let since_ms = self.clock.boottime_ms().saturating_sub(ABSENT_MS);

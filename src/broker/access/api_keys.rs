@@ -1,10 +1,11 @@
 //! API keys: credentials for programs, which live until they expire or are deleted.
 
+use super::Access;
 use super::rights::right_words;
 use super::sessions::place;
 use crate::base::ids::ApiKeyId;
 use crate::base::limits::API_KEYS_PER_USER_MAX;
-use crate::broker::{Answer, Broker, Caller, Page, Refusal};
+use crate::broker::{Answer, Caller, Page, Refusal};
 use crate::protocol::record::{ApiKey, Kind, Record, RecordKey, Right, Value};
 use crate::security::{Token, TokenKind};
 use std::collections::BTreeSet;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 /// Characters of an API key's name, at most.
 const NAME_CHARS_MAX: usize = 128;
 
-impl Broker {
+impl Access {
     /// Makes an API key for the caller, that ends at wall time `expires_ms` if given, and gives no other
     /// rights than `scopes` if given. The token is its secret, which is shown only once.
     ///
@@ -44,7 +45,7 @@ impl Broker {
             self.catalog.api_keys_of(by.user).into_iter().partition(is_good);
         // Expired keys are kept for a day, unless there are too many.
         if expired.len() >= API_KEYS_PER_USER_MAX {
-            self.free_all(expired.into_iter().map(|(key, _)| key).collect()).await?;
+            self.records.free_all(expired.into_iter().map(|(key, _)| key).collect()).await?;
         }
         if good.len() >= API_KEYS_PER_USER_MAX {
             return Err(Refusal::Quota { what: "API keys", limit: API_KEYS_PER_USER_MAX });
@@ -93,11 +94,11 @@ impl Broker {
     pub async fn delete_api_key(&self, by: &Caller, id: &str) -> Answer<()> {
         let id = ApiKeyId::parse(id).ok_or(Refusal::ApiKeyNotFound)?;
         let key = RecordKey::new(Kind::ApiKey, id.0);
-        let record = self.find(&key, Refusal::ApiKeyNotFound).await?;
+        let record = self.records.find(&key, Refusal::ApiKeyNotFound).await?;
         if record.api_key().is_none_or(|key| key.user != by.user) {
             return Err(Refusal::ApiKeyNotFound);
         }
-        self.revoke(&key).await?;
+        self.records.revoke(&key).await?;
         by.note("delete_api_key", ("api_key", &id.to_string()), "");
         Ok(())
     }
@@ -128,28 +129,29 @@ mod tests {
     async fn a_key_is_its_user_until_it_is_deleted_or_expires() {
         let (broker, clock) = broker_and_clock();
         let ana = user(&broker, "ana").await;
-        let (forever, first) = broker.create_api_key(&ana, "ci", None, None).await.unwrap();
+        let (forever, first) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
         let end = clock.wall_ms() + 1_000;
-        let (brief, second) = broker.create_api_key(&ana, "día 2", Some(end), None).await.unwrap();
+        let (brief, second) =
+            broker.access.create_api_key(&ana, "día 2", Some(end), None).await.unwrap();
         assert!(forever.as_str().starts_with("ttk_"));
-        let caller = broker.authenticate_bearer(brief.as_str(), HERE).await.unwrap();
+        let caller = broker.access.authenticate_bearer(brief.as_str(), HERE).await.unwrap();
         assert_eq!((caller.user, caller.admin), (ana.user, true));
-        let listed = broker.list_api_keys(&ana, None, 100).await.unwrap().items;
+        let listed = broker.access.list_api_keys(&ana, None, 100).await.unwrap().items;
         assert_eq!(sorted(&listed), sorted(&[first.clone(), second]));
         clock.advance_ms(1_000);
         let refused = async |token: &Token| {
-            broker.authenticate_bearer(token.as_str(), HERE).await.unwrap_err()
+            broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap_err()
         };
         assert_eq!(refused(&brief).await, Refusal::Unauthenticated);
-        let listed = broker.list_api_keys(&ana, None, 100).await.unwrap().items;
+        let listed = broker.access.list_api_keys(&ana, None, 100).await.unwrap().items;
         assert_eq!(listed, std::slice::from_ref(&first));
-        broker.authenticate_bearer(forever.as_str(), HERE).await.unwrap();
-        broker.delete_api_key(&ana, &first.id.to_string()).await.unwrap();
+        broker.access.authenticate_bearer(forever.as_str(), HERE).await.unwrap();
+        broker.access.delete_api_key(&ana, &first.id.to_string()).await.unwrap();
         assert_eq!(refused(&forever).await, Refusal::Unauthenticated);
-        let again = broker.delete_api_key(&ana, &first.id.to_string()).await;
+        let again = broker.access.delete_api_key(&ana, &first.id.to_string()).await;
         assert_eq!(again, Err(Refusal::ApiKeyNotFound));
         clock.advance_ms(SWEEP_LATE_MS);
-        assert_eq!(broker.sweep().await, Ok(1));
+        assert_eq!(broker.access.sweep().await, Ok(1));
     }
 
     fn sorted(keys: &[ApiKey]) -> Vec<ApiKey> {
@@ -163,12 +165,12 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
-        let (_, key) = broker.create_api_key(&ana, "ci", None, None).await.unwrap();
+        let (_, key) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
         for id in [key.id.to_string(), "nonsense".into()] {
-            let refused = broker.delete_api_key(&root, &id).await;
+            let refused = broker.access.delete_api_key(&root, &id).await;
             assert_eq!(refused, Err(Refusal::ApiKeyNotFound));
         }
-        assert!(broker.list_api_keys(&root, None, 100).await.unwrap().items.is_empty());
+        assert!(broker.access.list_api_keys(&root, None, 100).await.unwrap().items.is_empty());
     }
 
     #[tokio::test]
@@ -182,13 +184,13 @@ mod tests {
             ("a\nb", None, "name"),
             ("ci", Some(clock.wall_ms()), "expires_at"),
         ] {
-            let refused = broker.create_api_key(&ana, name, end, None).await.err().unwrap();
+            let refused = broker.access.create_api_key(&ana, name, end, None).await.err().unwrap();
             assert_eq!(fault(&refused), field);
         }
-        let none = broker.create_api_key(&ana, "ci", None, Some(BTreeSet::new())).await;
+        let none = broker.access.create_api_key(&ana, "ci", None, Some(BTreeSet::new())).await;
         assert_eq!(fault(&none.err().unwrap()), "scopes");
         let edge = "é".repeat(128);
-        assert!(broker.create_api_key(&ana, &edge, None, None).await.is_ok());
+        assert!(broker.access.create_api_key(&ana, &edge, None, None).await.is_ok());
     }
 
     #[tokio::test]
@@ -196,12 +198,12 @@ mod tests {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         for n in 0..API_KEYS_PER_USER_MAX {
-            broker.create_api_key(&ana, &n.to_string(), None, None).await.unwrap();
+            broker.access.create_api_key(&ana, &n.to_string(), None, None).await.unwrap();
         }
-        let refused = broker.create_api_key(&ana, "more", None, None).await.err();
+        let refused = broker.access.create_api_key(&ana, "more", None, None).await.err();
         assert_eq!(refused, Some(Refusal::Quota { what: "API keys", limit: 100 }));
-        let first = broker.list_api_keys(&ana, None, 60).await.unwrap();
-        let next = broker.list_api_keys(&ana, first.next.as_deref(), 60).await.unwrap();
+        let first = broker.access.list_api_keys(&ana, None, 60).await.unwrap();
+        let next = broker.access.list_api_keys(&ana, first.next.as_deref(), 60).await.unwrap();
         assert_eq!((first.items.len(), next.items.len(), next.next), (60, 40, None));
         assert!(next.items.iter().all(|key| !first.items.contains(key)));
     }
@@ -211,15 +213,15 @@ mod tests {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
-        let (token, _) = broker.create_api_key(&ana, "ci", None, None).await.unwrap();
+        let (token, _) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
         let patch = UserPatch { password: Some("another one".into()), ..UserPatch::default() };
-        broker.update_user(&root, "ana", patch, None).await.unwrap();
-        broker.authenticate_bearer(token.as_str(), HERE).await.unwrap();
+        broker.access.update_user(&root, "ana", patch, None).await.unwrap();
+        broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap();
         let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
-        broker.update_user(&root, "ana", disabled(true), None).await.unwrap();
-        let refused = broker.authenticate_bearer(token.as_str(), HERE).await.unwrap_err();
+        broker.access.update_user(&root, "ana", disabled(true), None).await.unwrap();
+        let refused = broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap_err();
         assert_eq!(refused, Refusal::Unauthenticated);
-        broker.update_user(&root, "ana", disabled(false), None).await.unwrap();
-        broker.authenticate_bearer(token.as_str(), HERE).await.unwrap();
+        broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
+        broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap();
     }
 }

@@ -1,5 +1,6 @@
 //! The first administrator: the configured one, or else the cluster's first user.
 
+use super::Access;
 use super::users::{HASHERS_BUSY, live, live_user, new_user, user_key};
 use crate::base::ids::{Generation, UserId};
 use crate::base::limits::REGISTER_TIME;
@@ -7,13 +8,13 @@ use crate::base::names::UserName;
 use crate::broker::access::absent::ABSENT_MS;
 use crate::broker::audit::{Act, OK};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Broker, Origin, Refusal};
+use crate::broker::{Answer, Origin, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
-impl Broker {
+impl Access {
     /// Makes sure that the configured administrator exists and is one. The password is set only
     /// when the user is made by this call. For the start.
     ///
@@ -40,7 +41,7 @@ impl Broker {
             }
         }
         if self.make_admin(&name).await? {
-            note_crowned(name.as_str(), "as configured");
+            note_appointed(name.as_str(), "as configured");
         }
         Ok(())
     }
@@ -52,14 +53,14 @@ impl Broker {
     ///
     /// A node that has just joined, or was away, may not know of the administrators yet. So it chooses only
     /// once it is up to date, and replaces an earlier choice only after finding none for a while.
-    pub(in crate::broker) async fn crown_first_admin(&self) -> Answer<()> {
+    pub(in crate::broker) async fn appoint_first_admin(&self) -> Answer<()> {
         if !self.lacks_admin() || !self.registers.fresh_within(REGISTER_TIME).await {
-            self.uncrowned_for_ms(false);
+            self.without_admin_for_ms(false);
             return Ok(());
         }
         let _admins = self.admins.lock().await;
         let lacks = self.lacks_admin();
-        let for_ms = self.uncrowned_for_ms(lacks);
+        let for_ms = self.without_admin_for_ms(lacks);
         let Some(candidate) = self.oldest_user().filter(|_| lacks) else { return Ok(()) };
         let is_sure = for_ms >= ABSENT_MS;
         let (rng, mut is_first) = (&*self.rng, false);
@@ -75,13 +76,13 @@ impl Broker {
             let value = Value::FirstAdmin(candidate);
             Ok(Step::Write(Draft { generation, state: State::Live, value }))
         };
-        let first = self.alter(&RecordKey::new(Kind::FirstAdmin, Vec::new()), rule).await?;
+        let first = self.records.alter(&RecordKey::new(Kind::FirstAdmin, Vec::new()), rule).await?;
         if (is_first || is_sure)
             && let Value::FirstAdmin(first) = first.value
             && let Some((name, _)) = self.catalog.user_by_id(first)
             && self.make_admin(&name).await?
         {
-            note_crowned(name.as_str(), "the first user of this cluster");
+            note_appointed(name.as_str(), "the first user of this cluster");
         }
         Ok(())
     }
@@ -93,9 +94,9 @@ impl Broker {
     }
 
     /// For how long this node has found no administrator, in ms. `lacks`: what it finds now.
-    fn uncrowned_for_ms(&self, lacks: bool) -> u64 {
+    fn without_admin_for_ms(&self, lacks: bool) -> u64 {
         let now_ms = self.clock.boottime_ms();
-        let mut since = self.uncrowned_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.no_admin_since_ms.lock().unwrap_or_else(PoisonError::into_inner);
         *since = lacks.then(|| since.unwrap_or(now_ms));
         since.map_or(0, |since| now_ms.saturating_sub(since))
     }
@@ -120,13 +121,13 @@ impl Broker {
             let next = User { admin: true, updated_ms: self.clock.wall_ms(), ..user.clone() };
             Ok(Step::Write(live(latest.generation, next)))
         };
-        self.alter(&user_key(name), rule).await?;
+        self.records.alter(&user_key(name), rule).await?;
         Ok(news)
     }
 }
 
 /// Logs that a user became the first administrator: by the node itself, not by a request.
-fn note_crowned(name: &str, why: &str) {
+fn note_appointed(name: &str, why: &str) {
     let act = Act {
         event: "first_admin",
         actor: "(node)",

@@ -1,9 +1,10 @@
 //! Makes sure that the cluster never loses its last administrator.
 
+use super::Access;
 use super::users::{live, live_user, user_key};
 use crate::base::ids::{Generation, UserId};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Broker, Outcome, Refusal};
+use crate::broker::{Answer, Outcome, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Record, RecordKey, State, User};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ pub(in crate::broker) fn administers(user: &User) -> bool {
     user.admin && !user.disabled
 }
 
-impl Broker {
+impl Access {
     /// Refuses when this user is the only enabled administrator that this node knows of.
     pub(in crate::broker) fn require_another_admin(&self, user: &User) -> Answer<()> {
         if administers(user) && self.catalog.count_admins() <= 1 {
@@ -47,7 +48,7 @@ impl Broker {
         let mut is_unsure = false;
         for name in self.catalog.admins() {
             let other = user_key(&name);
-            if self.confirm(&other).await.is_err() {
+            if self.records.confirm(&other).await.is_err() {
                 // The homes of this record do not answer; those of another administrator's may.
                 is_unsure = true;
                 continue;
@@ -91,7 +92,7 @@ impl Broker {
             Some(latest) => Ok(Step::Keep(Arc::clone(latest))),
             None => Err(Refusal::UserNotFound),
         };
-        self.alter(key, rule).await.map(drop)
+        self.records.alter(key, rule).await.map(drop)
     }
 
     /// Replaces a user's record by what `next` makes of it, if another administrator is left then. Returns the
@@ -114,7 +115,7 @@ impl Broker {
             before = Some(user.clone());
             Ok(Step::Write(next))
         };
-        let changed = self.alter(key, rule).await?;
+        let changed = self.records.alter(key, rule).await?;
         let before = before.ok_or(Refusal::Internal)?;
         self.keep_an_admin(key, &before, &changed).await?;
         Ok((before, changed))

@@ -9,3 +9,64 @@ pub(super) mod rate_limits;
 pub mod rights;
 pub mod sessions;
 pub mod users;
+
+use super::records::Records;
+use super::{BrokerParts, BrokerSettings};
+use crate::base::limits;
+use crate::base::names::UserName;
+use crate::base::seams::{Clock, Rng};
+use crate::metadata::{Catalog, Registers};
+use crate::security::{Keys, Passwords};
+use password_cache::BasicCache;
+use rate_limits::Rates;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+/// Knows the users and their credentials, and what each caller may do.
+pub struct Access {
+    records: Arc<Records>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    keys: Arc<Keys>,
+    passwords: Arc<Passwords>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    settings: BrokerSettings,
+    basic: BasicCache,
+    crowded: sessions::Crowded,
+    /// Failed logins, by user name, existing or not.
+    failures: Rates<UserName>,
+    /// Passwords checked, by address.
+    logins: Rates<IpAddr>,
+    /// Registrations, by address.
+    registrations: Rates<IpAddr>,
+    /// Held during changes that may remove the last administrator or make the first one: two administrators
+    /// that remove each other at once must not both succeed.
+    pub(super) admins: tokio::sync::Mutex<()>,
+    missed: absent::Missed,
+    /// Since when this node has found no administrator in the cluster, on the boot-time clock, in ms.
+    no_admin_since_ms: Mutex<Option<u64>>,
+}
+
+impl Access {
+    pub(super) fn new(parts: &BrokerParts, records: &Arc<Records>) -> Self {
+        Self {
+            records: records.clone(),
+            catalog: parts.registers.catalog().clone(),
+            registers: parts.registers.clone(),
+            keys: parts.keys.clone(),
+            passwords: parts.passwords.clone(),
+            clock: parts.clock.clone(),
+            rng: parts.rng.clone(),
+            settings: parts.settings.clone(),
+            basic: BasicCache::new(&*parts.rng),
+            crowded: sessions::Crowded::default(),
+            failures: Rates::new(limits::FAILED_LOGINS_PER_MINUTE),
+            logins: Rates::new(limits::LOGINS_PER_MINUTE),
+            registrations: Rates::new(limits::REGISTRATIONS_PER_MINUTE),
+            admins: tokio::sync::Mutex::new(()),
+            missed: absent::Missed::default(),
+            no_admin_since_ms: Mutex::default(),
+        }
+    }
+}

@@ -1,11 +1,12 @@
 //! What a caller may do: everything is denied unless a rule here allows it.
 
+use super::Access;
 use super::users::user_key;
 use crate::base::ids::UserId;
 use crate::base::names::QueueName;
 use crate::base::rules::{Rule, rule_on};
 use crate::broker::object::Object;
-use crate::broker::{Answer, Broker, Caller, Credential, Refusal};
+use crate::broker::{Answer, Caller, Credential, Refusal};
 use crate::protocol::record::{Grantee, Kind, RecordKey, Right, User};
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -28,7 +29,7 @@ pub(in crate::broker) fn right_words(rights: &BTreeSet<Right>) -> String {
     rights.iter().map(|right| right_name(*right)).collect::<Vec<_>>().join(",")
 }
 
-impl Broker {
+impl Access {
     /// The caller's rights on a queue or a topic: all for its owner and administrators, for others those
     /// that grants give; with an API key only those in its scopes. Uses the user's current record, so that a
     /// long wait can check again [R45].
@@ -89,13 +90,13 @@ impl Broker {
     /// `Unauthenticated`, `NotEnoughReplicas`.
     pub async fn revalidate(&self, by: &Caller) -> Answer<()> {
         match &by.credential {
-            Credential::Session { key, .. } => self.refresh(from_ref(key)).await?,
+            Credential::Session { key, .. } => self.records.refresh(from_ref(key)).await?,
             Credential::ApiKey { id, .. } => {
-                self.refresh(&[RecordKey::new(Kind::ApiKey, id.0)]).await?;
+                self.records.refresh(&[RecordKey::new(Kind::ApiKey, id.0)]).await?;
             }
             Credential::Password { .. } => {}
         }
-        self.refresh(&[user_key(&by.name)]).await?;
+        self.records.refresh(&[user_key(&by.name)]).await?;
         self.is_current(by).then_some(()).ok_or(Refusal::Unauthenticated)
     }
 
@@ -152,7 +153,7 @@ impl Broker {
 
     /// Refuses a caller that is no administrator according to the homes of its record [R41].
     pub(crate) async fn confirm_admin(&self, by: &Caller) -> Answer<()> {
-        self.look_up(&[user_key(&by.name)], || self.require_admin(by)).await
+        self.records.look_up(&[user_key(&by.name)], || self.require_admin(by)).await
     }
 }
 
@@ -176,7 +177,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::broker::testing::*;
-    use crate::broker::{QueueChange, UserPatch};
+    use crate::broker::{Broker, QueueChange, UserPatch};
     use crate::protocol::record::Queue;
 
     fn set(rights: &[Right]) -> BTreeSet<Right> {
@@ -190,25 +191,25 @@ mod tests {
         let owner = user(&broker, "ana").await;
         let other = user(&broker, "eva").await;
         let third = user(&broker, "leo").await;
-        broker.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         let all = set(Queue::RIGHTS);
-        assert_eq!(broker.rights_on(&owner, &queue()), all);
-        assert_eq!(broker.rights_on(&admin, &queue()), all);
-        assert!(broker.rights_on(&other, &queue()).is_empty());
-        broker.put_grant(&owner, "q", "*", set(&[Right::Send])).await.unwrap();
-        broker.put_grant(&owner, "q", "eva", set(&[Right::Receive])).await.unwrap();
-        assert_eq!(broker.rights_on(&other, &queue()), set(&[Right::Send, Right::Receive]));
-        assert_eq!(broker.rights_on(&third, &queue()), set(&[Right::Send]));
+        assert_eq!(broker.access.rights_on(&owner, &queue()), all);
+        assert_eq!(broker.access.rights_on(&admin, &queue()), all);
+        assert!(broker.access.rights_on(&other, &queue()).is_empty());
+        broker.objects.put_grant(&owner, "q", "*", set(&[Right::Send])).await.unwrap();
+        broker.objects.put_grant(&owner, "q", "eva", set(&[Right::Receive])).await.unwrap();
+        assert_eq!(broker.access.rights_on(&other, &queue()), set(&[Right::Send, Right::Receive]));
+        assert_eq!(broker.access.rights_on(&third, &queue()), set(&[Right::Send]));
         let needs = |needs| Some(Refusal::Forbidden { needs });
-        assert!(broker.require(&other, &queue(), Right::Receive).is_ok());
-        assert_eq!(broker.require(&other, &queue(), Right::Manage).err(), needs("manage"));
-        assert_eq!(broker.require(&third, &queue(), Right::Receive).err(), needs("receive"));
-        assert_eq!(broker.get_queue(&third, "x").await.err(), Some(Refusal::QueueNotFound));
-        assert_eq!(broker.require_owner(&owner, &queue()), Ok(()));
-        assert_eq!(broker.require_owner(&admin, &queue()), Ok(()));
+        assert!(broker.access.require(&other, &queue(), Right::Receive).is_ok());
+        assert_eq!(broker.access.require(&other, &queue(), Right::Manage).err(), needs("manage"));
+        assert_eq!(broker.access.require(&third, &queue(), Right::Receive).err(), needs("receive"));
+        assert_eq!(broker.objects.get_queue(&third, "x").await.err(), Some(Refusal::QueueNotFound));
+        assert_eq!(broker.access.require_owner(&owner, &queue()), Ok(()));
+        assert_eq!(broker.access.require_owner(&admin, &queue()), Ok(()));
         let not_owner = Err(Refusal::NotOwner { what: "queue" });
-        assert_eq!(broker.require_owner(&other, &queue()), not_owner);
+        assert_eq!(broker.access.require_owner(&other, &queue()), not_owner);
     }
 
     #[tokio::test]
@@ -217,28 +218,33 @@ mod tests {
         let admin = user(&broker, "root").await;
         let second = user(&broker, "ana").await;
         let make_admin = UserPatch { admin: Some(true), ..UserPatch::default() };
-        broker.update_user(&admin, "ana", make_admin, None).await.unwrap();
+        broker.access.update_user(&admin, "ana", make_admin, None).await.unwrap();
         let second = Caller { admin: true, ..second };
-        broker.put_queue(&admin, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&admin, "q", QueueChange::default()).await.unwrap();
         let queue = queue_record(&broker, "q").queue().unwrap().clone();
-        assert_eq!(broker.rights_on(&second, &queue).len(), Queue::RIGHTS.len());
+        assert_eq!(broker.access.rights_on(&second, &queue).len(), Queue::RIGHTS.len());
         let session = log_in(&broker, "ana").await;
-        assert!(broker.is_current(&session));
+        assert!(broker.access.is_current(&session));
         let demote = UserPatch { admin: Some(false), ..UserPatch::default() };
-        broker.update_user(&admin, "ana", demote, None).await.unwrap();
-        assert!(broker.rights_on(&second, &queue).is_empty());
-        assert!(broker.require_admin(&second).is_err());
-        broker.log_out_current(&session).await.unwrap();
-        assert!(!broker.is_current(&session));
-        assert!(broker.is_current(&second));
-        broker.delete_user(&admin, "ana", crate::broker::Owned::Refuse, None).await.unwrap();
-        assert!(!broker.is_current(&second));
+        broker.access.update_user(&admin, "ana", demote, None).await.unwrap();
+        assert!(broker.access.rights_on(&second, &queue).is_empty());
+        assert!(broker.access.require_admin(&second).is_err());
+        broker.access.log_out_current(&session).await.unwrap();
+        assert!(!broker.access.is_current(&session));
+        assert!(broker.access.is_current(&second));
+        broker
+            .objects
+            .delete_user(&admin, "ana", crate::broker::Owned::Refuse, None)
+            .await
+            .unwrap();
+        assert!(!broker.access.is_current(&second));
     }
 
     /// The user of an API key with these scopes.
     async fn scoped(broker: &Broker, by: &Caller, scopes: &[Right]) -> Caller {
-        let made = broker.create_api_key(by, "scoped", None, Some(set(scopes))).await.unwrap();
-        broker.authenticate_bearer(made.0.as_str(), HERE).await.unwrap()
+        let made =
+            broker.access.create_api_key(by, "scoped", None, Some(set(scopes))).await.unwrap();
+        broker.access.authenticate_bearer(made.0.as_str(), HERE).await.unwrap()
     }
 
     #[tokio::test]
@@ -246,21 +252,21 @@ mod tests {
         let broker = broker();
         let admin = user(&broker, "root").await;
         let owner = user(&broker, "ana").await;
-        broker.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         for by in [&owner, &admin] {
             let key = scoped(&broker, by, &[Right::Receive, Right::Publish]).await;
-            assert_eq!(broker.rights_on(&key, &queue()), set(&[Right::Receive]));
-            assert!(broker.require(&key, &queue(), Right::Receive).is_ok());
-            let refused = broker.require(&key, &queue(), Right::Send).err();
+            assert_eq!(broker.access.rights_on(&key, &queue()), set(&[Right::Receive]));
+            assert!(broker.access.require(&key, &queue(), Right::Receive).is_ok());
+            let refused = broker.access.require(&key, &queue(), Right::Send).err();
             assert_eq!(refused, Some(Refusal::OutOfScope { needs: "send" }));
             let manage = Refusal::OutOfScope { needs: "manage" };
-            assert_eq!(broker.require_owner(&key, &queue()), Err(manage.clone()));
-            let made = broker.put_queue(&key, "other", QueueChange::default()).await;
+            assert_eq!(broker.access.require_owner(&key, &queue()), Err(manage.clone()));
+            let made = broker.objects.put_queue(&key, "other", QueueChange::default()).await;
             assert_eq!(made.err(), Some(manage.clone()));
-            let there = broker.put_queue(&key, "q", QueueChange::default()).await;
+            let there = broker.objects.put_queue(&key, "q", QueueChange::default()).await;
             assert_eq!(there.err(), Some(manage));
-            assert!(!broker.is_admin(&key) && !key.admin);
+            assert!(!broker.access.is_admin(&key) && !key.admin);
         }
     }
 
@@ -270,12 +276,12 @@ mod tests {
         let admin = user(&broker, "root").await;
         let owner = user(&broker, "ana").await;
         let key = scoped(&broker, &owner, &Right::ALL).await;
-        broker.put_queue(&key, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&key, "q", QueueChange::default()).await.unwrap();
         let queue = queue_record(&broker, "q").queue().unwrap().clone();
-        assert_eq!(broker.rights_on(&key, &queue), set(Queue::RIGHTS));
+        assert_eq!(broker.access.rights_on(&key, &queue), set(Queue::RIGHTS));
         let of_admin = scoped(&broker, &admin, &Right::ALL).await;
-        assert_eq!(broker.require_owner(&of_admin, &queue), Ok(()));
-        assert!(broker.require_admin(&of_admin).is_err());
+        assert_eq!(broker.access.require_owner(&of_admin, &queue), Ok(()));
+        assert!(broker.access.require_admin(&of_admin).is_err());
     }
 
     #[tokio::test]
@@ -284,14 +290,14 @@ mod tests {
         let owner = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         for (name, right) in [("a", Right::Send), ("b", Right::Receive)] {
-            broker.put_queue(&owner, name, QueueChange::default()).await.unwrap();
-            broker.put_grant(&owner, name, "eva", [right]).await.unwrap();
+            broker.objects.put_queue(&owner, name, QueueChange::default()).await.unwrap();
+            broker.objects.put_grant(&owner, name, "eva", [right]).await.unwrap();
         }
         let key = scoped(&broker, &eva, &[Right::Receive]).await;
-        let listed = broker.list_queues(&key, None, "", None, 100).await.unwrap();
+        let listed = broker.objects.list_queues(&key, None, "", None, 100).await.unwrap();
         let names: Vec<_> = listed.items.iter().map(|queue| queue.name.as_str()).collect();
         assert_eq!(names, ["b"]);
-        assert!(broker.get_queue(&key, "b").await.is_ok());
-        assert!(broker.get_queue(&key, "a").await.is_err());
+        assert!(broker.objects.get_queue(&key, "b").await.is_ok());
+        assert!(broker.objects.get_queue(&key, "a").await.is_err());
     }
 }

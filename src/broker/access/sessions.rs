@@ -1,5 +1,6 @@
 //! Authentication by user name and password, by session or by API key; and the sessions themselves.
 
+use super::Access;
 use super::users::{HASHERS_BUSY, rate_key, user_key};
 use crate::base::ids::{Generation, SessionId, UserId};
 use crate::base::limits;
@@ -8,7 +9,7 @@ use crate::base::names::UserName;
 use crate::broker::audit::{self, Act};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Broker, Caller, Credential, Origin, Page, Refusal};
+use crate::broker::{Answer, Caller, Credential, Origin, Page, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, Session, State, User, Value};
 use crate::security::{Token, TokenKind};
@@ -64,7 +65,7 @@ pub struct NewSession {
     pub user_name: String,
 }
 
-impl Broker {
+impl Access {
     /// The caller that a session's token or an API key authenticates.
     ///
     /// # Errors
@@ -79,7 +80,7 @@ impl Broker {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
         };
-        let record = self.find(&key, Refusal::Unauthenticated).await?;
+        let record = self.records.find(&key, Refusal::Unauthenticated).await?;
         let (user, user_name, expires_ms, credential) = match &record.value {
             Value::Session(it) => (
                 it.user,
@@ -103,7 +104,7 @@ impl Broker {
             Ok((name, holder.user().filter(accepts).ok_or(Refusal::Unauthenticated)?.admin))
         };
         let keys = [RecordKey::new(Kind::User, user_name.as_str())];
-        let (name, admin) = self.look_up(&keys, holder).await?;
+        let (name, admin) = self.records.look_up(&keys, holder).await?;
         if let Some(session) = session
             && session.bound
             && session.address != address_text(origin.address)
@@ -135,7 +136,7 @@ impl Broker {
         let within = self.logins.check(&rate_key(address), self.clock.boottime_ms());
         within.inspect_err(|refusal| note_login_refused("login", name, refusal, &origin))?;
         if let Ok(name) = UserName::parse(name) {
-            self.refresh(&[user_key(&name)]).await?;
+            self.records.refresh(&[user_key(&name)]).await?;
             if let Some(caller) = self.remembered(name, password, &origin) {
                 return Ok(caller);
             }
@@ -188,7 +189,7 @@ impl Broker {
         self.create(&key, Value::Session(session.clone())).await?;
         // A new password or `disabled` that was set in the meantime has ended this session, too.
         if !self.is_as_checked(&name, &user) {
-            self.free(&key).await?;
+            self.records.free(&key).await?;
             return Err(Refusal::BadCredentials);
         }
         let by = caller(name.clone(), &user, &origin);
@@ -228,7 +229,7 @@ impl Broker {
         let Credential::Session { key, id } = &by.credential else {
             return Err(Refusal::SessionNotFound);
         };
-        self.revoke(key).await?;
+        self.records.revoke(key).await?;
         by.note("logout", ("session", &id.to_string()), "");
         Ok(())
     }
@@ -240,12 +241,12 @@ impl Broker {
     pub async fn delete_session(&self, by: &Caller, id: &str) -> Answer<()> {
         let id = SessionId::parse(id).ok_or(Refusal::SessionNotFound)?;
         let key = RecordKey::new(Kind::Session, id.0);
-        let record = self.find(&key, Refusal::SessionNotFound).await?;
+        let record = self.records.find(&key, Refusal::SessionNotFound).await?;
         let own = record.session().is_some_and(|session| session.user == by.user);
         if !own && !self.is_admin(by) {
             return Err(Refusal::SessionNotFound);
         }
-        self.revoke(&key).await?;
+        self.records.revoke(&key).await?;
         by.note("end_session", ("session", &id.to_string()), "");
         Ok(())
     }
@@ -256,14 +257,14 @@ impl Broker {
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
     pub async fn sweep(&self) -> Answer<usize> {
-        self.crown_first_admin().await?;
+        self.appoint_first_admin().await?;
         let now_ms = self.clock.wall_ms();
         self.registers.forget_long_over(now_ms).await;
         // Expired credentials are refused anyway. Their records are freed late: this clock may be wrong.
         let over_ms = now_ms.saturating_sub(limits::SWEEP_LATE_MS);
         let mut over = self.catalog.sweep(over_ms);
         over.retain(|key| self.registers.minds(key) && self.is_over(key, over_ms));
-        self.free_all(over).await
+        self.records.free_all(over).await
     }
 
     /// Whether a session or an API key has expired, or its user is gone [R40].
@@ -302,7 +303,7 @@ impl Broker {
     ) -> Answer<(UserName, User)> {
         let name = UserName::parse(name).ok();
         let key = name.as_ref().map(user_key);
-        self.refresh(key.as_slice()).await?;
+        self.records.refresh(key.as_slice()).await?;
         let now_ms = self.clock.boottime_ms();
         self.logins.take(&rate_key(address), now_ms)?;
         if let Some(name) = &name {
@@ -314,7 +315,7 @@ impl Broker {
         let mut confirmed = Ok(());
         if !matches {
             // The user or its password may be new [R41]. Known and unknown names both take this one query.
-            confirmed = self.confirm_all(key.as_slice()).await;
+            confirmed = self.records.confirm_all(key.as_slice()).await;
             if latest() != record {
                 record = latest();
                 matches = self.matches(password, record.as_deref()).await?;
@@ -385,7 +386,7 @@ impl Broker {
             let count = sessions.len().saturating_sub(SESSIONS_PER_USER_MAX);
             surplus.extend(sessions.into_iter().take(count).map(|(key, _)| key));
         }
-        self.free_all(surplus).await
+        self.records.free_all(surplus).await
     }
 
     /// Creates the record of a credential. Its key is random, so no record can exist yet.
@@ -399,7 +400,7 @@ impl Broker {
                 value: value.clone(),
             })),
         };
-        self.alter(key, rule).await.map(|_| ())
+        self.records.alter(key, rule).await.map(|_| ())
     }
 
     /// A page of a short list that belongs to the caller, sorted by `order`.

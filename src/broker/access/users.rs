@@ -1,12 +1,13 @@
 //! Users: their records, their passwords, and which of them are administrators.
 
+use super::Access;
 use crate::base::ids::{Generation, SessionId, UserId};
 use crate::base::names::UserName;
 use crate::broker::audit::{Act, OK, note_refused};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
 use crate::broker::{
-    Answer, Broker, Caller, Credential, Entry, Fault, Origin, Page, Refusal, check_if_match,
+    Answer, Caller, Credential, Entry, Fault, Origin, Page, Refusal, check_if_match,
 };
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
@@ -37,7 +38,7 @@ pub struct UserPatch {
     pub disabled: Option<bool>,
 }
 
-impl Broker {
+impl Access {
     /// Whether this node knows of no user yet.
     #[must_use]
     pub fn has_no_users(&self) -> bool {
@@ -89,7 +90,7 @@ impl Broker {
         let actor = by.map_or(name.as_str(), |by| by.name.as_str());
         let object = ("user", name.as_str());
         Act { event: "register", actor, object, outcome: OK, detail: "" }.note(origin);
-        self.crown_first_admin().await?;
+        self.appoint_first_admin().await?;
         let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
         entry(&name, record)
     }
@@ -187,7 +188,7 @@ impl Broker {
             let next = User { updated_ms: self.clock.wall_ms(), ..next };
             Ok(Step::Write(live(latest.generation, next)))
         };
-        let record = self.alter(&user_key(&name), rule).await?;
+        let record = self.records.alter(&user_key(&name), rule).await?;
         if let Some(before) = &before {
             self.keep_an_admin(&user_key(&name), before, &record).await?;
         }
@@ -211,7 +212,7 @@ impl Broker {
     /// Frees the records of credentials that are no longer accepted. That takes long while a node is away
     /// [R42]: what is not done in time is swept later, or freed when the user has too many sessions.
     async fn clear_away(&self, keys: Vec<RecordKey>) {
-        if !matches!(timeout(CLEARING_TIME, self.free_all(keys)).await, Ok(Ok(_))) {
+        if !matches!(timeout(CLEARING_TIME, self.records.free_all(keys)).await, Ok(Ok(_))) {
             tracing::debug!("records of ended credentials are left to be swept");
         }
     }
@@ -232,7 +233,7 @@ impl Broker {
             let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
             check_if_match(if_match, &record).map(|()| record)
         };
-        let record = self.look_up(&[user_key(&name)], judge).await?;
+        let record = self.records.look_up(&[user_key(&name)], judge).await?;
         Ok((name, record))
     }
 
@@ -248,7 +249,9 @@ impl Broker {
             _ => Ok(()),
         };
         // Checked before the expensive hash.
-        self.look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref())).await?;
+        self.records
+            .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
+            .await?;
         let password = self.hash(password).await?;
         let rng = &*self.rng;
         let (id, now_ms) = (UserId::random(rng), self.clock.wall_ms());
@@ -267,7 +270,7 @@ impl Broker {
             };
             Ok(Step::Write(live(Generation::random(rng), user)))
         };
-        self.alter(&key, rule).await.map(|_| ())
+        self.records.alter(&key, rule).await.map(|_| ())
     }
 
     /// Checks the new password in the patch, and the current one if users change their own. Answers the

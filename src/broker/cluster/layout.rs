@@ -1,10 +1,11 @@
 //! The layout: which node replicates what, and how an operator changes it.
 
+use super::ClusterControl;
 use super::layout_changes::AMEND_TRIES;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::HOMES;
 use crate::broker::refusal::Outcome;
-use crate::broker::{Answer, Broker, Caller, Refusal};
+use crate::broker::{Answer, Caller, Refusal};
 use crate::layout::changes::{Change, Kind, Order, Phase, Unfit};
 use crate::layout::placement::Placement;
 use crate::layout::seats::Seats;
@@ -90,13 +91,13 @@ pub struct LayoutState {
     pub change: Option<ChangeState>,
 }
 
-impl Broker {
+impl ClusterControl {
     /// The layout in force, for administrators.
     ///
     /// # Errors
     /// `Forbidden`.
     pub async fn layout(&self, by: &Caller) -> Answer<LayoutState> {
-        self.confirm_admin(by).await?;
+        self.access.confirm_admin(by).await?;
         let now = self.coordinator.layouts().now();
         let change = now.seats.change.as_ref();
         let layout = (&now.seats, &*now.placement);
@@ -110,7 +111,7 @@ impl Broker {
     /// # Errors
     /// `Forbidden`, `Invalid`, `LayoutChanged`, `WouldLoseData`, `NotEnoughReplicas`.
     pub async fn change_layout(&self, by: &Caller, ordered: Ordered) -> Answer<ChangeState> {
-        self.confirm_admin(by).await?;
+        self.access.confirm_admin(by).await?;
         let (state, is_new) = self.order_layout(ordered).await?;
         let Ordered { order, accepts_loss, .. } = ordered;
         if is_new {

@@ -1,12 +1,12 @@
 //! What a node does by itself when the layout changes: it removes copies that it no longer has to keep,
 //! makes new ones, and reports this in the layout.
 
+use super::ClusterControl;
 use super::layout::ONCE;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::{
     HANDOVER_IDLE_STREAMS_AT_ONCE, HANDOVER_PAUSE, HANDOVER_STREAMS_AT_ONCE, HOMES, REVOKE_TIME,
 };
-use crate::broker::Broker;
 use crate::layout::changes::Phase;
 use crate::layout::seats::Seats;
 use crate::layout::view::View;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 /// Attempts to change the layout when others change it at the same time.
 pub(in crate::broker) const AMEND_TRIES: usize = 16;
 
-impl Broker {
+impl ClusterControl {
     /// Worker: follows each version of the layout. Runs for ever.
     pub async fn run_layout_changes(self: Arc<Self>, worker: Worker) {
         let layouts = self.coordinator.layouts().clone();

@@ -3,10 +3,10 @@
 //! wakes itself and copies what it has missed. A member whose machine is in another zone by now corrects
 //! the layout.
 
+use super::ClusterControl;
 use super::layout::Ordered;
 use crate::base::ids::NodeId;
 use crate::base::limits::{REST_AFTER, REST_PERIOD};
-use crate::broker::Broker;
 use crate::layout::changes::Order;
 use crate::metadata::layouts::InForce;
 use crate::telemetry::roster::Worker;
@@ -29,7 +29,7 @@ impl Absences {
     }
 }
 
-impl Broker {
+impl ClusterControl {
     /// Worker: puts members to rest that are away for long. Runs for ever.
     pub async fn run_resting(self: Arc<Self>, worker: Worker) {
         let mut absences = Absences::default();

@@ -2,9 +2,9 @@
 //! cost a stream or record its quorum. Then the old replicas decide alone again, until that node is back
 //! and has copied.
 
+use super::ClusterControl;
 use crate::base::ids::NodeId;
 use crate::base::limits::STEP_BACK_AFTER;
-use crate::broker::Broker;
 use crate::layout::changes::Phase;
 use crate::layout::view::View;
 use crate::metadata::layouts::InForce;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-impl Broker {
+impl ClusterControl {
     /// Worker: takes a change of the layout back to its first phase if it costs a stream or record its
     /// quorum. Runs for ever.
     pub async fn run_stepping_back(self: Arc<Self>, worker: Worker) {

@@ -1,9 +1,10 @@
 //! Browsing messages without changing them, and manual interventions: delete one, purge, redrive.
 
+use super::Messaging;
 use super::sources::{Reading, Source};
 use crate::base::limits;
 use crate::broker::cursors::{List, page_limit};
-use crate::broker::{Answer, Broker, Caller, Outcome, Page, Refusal};
+use crate::broker::{Answer, Caller, Outcome, Page, Refusal};
 use crate::message::envelope::{Content, DeathReason};
 use crate::protocol::record::Right;
 use crate::protocol::stream::{MessageId, Place, Standing};
@@ -59,7 +60,7 @@ pub struct Redriven {
     pub remaining: i64,
 }
 
-impl Broker {
+impl Messaging {
     /// Looks at messages in dispatch order, of one state if given. Nothing changes.
     ///
     /// # Errors
@@ -124,7 +125,7 @@ impl Broker {
         let mut reading = self.reading(by, source, right).await?;
         let mut parsed = MessageId::parse(id, reading.stream.generation);
         if MessageId::is_of_another(id, reading.stream.generation) {
-            self.confirm_all(&source.keys()?).await?;
+            self.records.confirm_all(&source.keys()?).await?;
             reading = self.reading(by, source, right).await?;
             parsed = MessageId::parse(id, reading.stream.generation);
         }
@@ -150,7 +151,7 @@ impl Broker {
             (reading.address.kind(), &reading.address.to_string()),
             &format!("message={id}"),
         );
-        self.after_settling(reading.stream.generation);
+        self.objects.after_settling(reading.stream.generation);
         Ok(())
     }
 
@@ -172,7 +173,7 @@ impl Broker {
             (reading.address.kind(), &reading.address.to_string()),
             &format!("messages={count}"),
         );
-        self.after_settling(reading.stream.generation);
+        self.objects.after_settling(reading.stream.generation);
         Ok(whole(count))
     }
 

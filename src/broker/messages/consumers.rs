@@ -10,11 +10,12 @@
 //! room when the lease, as last known here, ends; giving such a message back then does nothing, because the
 //! replicas know that the lease is over.
 
+use super::Messaging;
 use super::receipts::Receipt;
 use super::receive::{ReceiveRequest, ReceivedMessage, clamp};
 use crate::base::ids::{Generation, RequesterId, SubscriptionId};
 use crate::base::limits;
-use crate::broker::{Action, Answer, Broker, Caller, Refusal};
+use crate::broker::{Action, Answer, Caller, Refusal};
 use crate::crdt::dot::Dot;
 use crate::protocol::op::{self, SettleAction, SettleItem};
 use crate::protocol::record::State as Stage;
@@ -65,7 +66,7 @@ pub struct Consumer(Arc<Shared>);
 pub struct Handle(Arc<Shared>);
 
 struct Shared {
-    broker: Arc<Broker>,
+    messaging: Arc<Messaging>,
     by: Caller,
     source: SourceName,
     lease_seconds: Option<i32>,
@@ -113,7 +114,7 @@ impl Ahead {
     }
 }
 
-impl Broker {
+impl Messaging {
     /// Begins a consumer.
     ///
     /// # Errors
@@ -127,7 +128,7 @@ impl Broker {
         };
         let (ahead, unsettled) = (VecDeque::new(), BTreeMap::new());
         let shared = Arc::new(Shared {
-            broker: self.clone(),
+            messaging: self.clone(),
             by,
             source,
             lease_seconds,
@@ -178,9 +179,9 @@ impl Broker {
             if record.state != Stage::Live {
                 return;
             }
-            if let Some(stream) = self.live_stream(&record) {
+            if let Some(stream) = self.objects.live_stream(&record) {
                 let settled = self.operations.settle(&stream, reader, items.clone(), false).await;
-                self.after_settling(generation);
+                self.objects.after_settling(generation);
                 let open = |settled: &Settled| match settled {
                     // A deleted reader has no leases either.
                     Settled::Refused(why) => *why != op::ReplicaRefusal::NoReader,
@@ -217,7 +218,7 @@ impl Shared {
     }
 
     fn now_ms(&self) -> u64 {
-        self.broker.clock.boottime_ms()
+        self.messaging.clock.boottime_ms()
     }
 
     fn finish(&self, end: End) {
@@ -254,10 +255,10 @@ impl Shared {
         };
         let (by, source) = (&self.by, self.source.as_source());
         let bytes_max = limits::CONSUMER_AHEAD_BYTES_MAX;
-        let messages = self.broker.receive_within(by, source, request, bytes_max, || {}).await?;
+        let messages = self.messaging.receive_within(by, source, request, bytes_max, || {}).await?;
         let now_ms = self.now_ms();
         let ahead = messages.into_iter().filter_map(|message| {
-            let receipt = self.broker.open_receipt(message.receipt.as_deref()?)?;
+            let receipt = self.messaging.open_receipt(message.receipt.as_deref()?)?;
             let left_ms = u64::try_from(message.lease_remaining_ms?).unwrap_or(0);
             Some(Ahead { message, receipt, since_ms: now_ms, ends_ms: now_ms + left_ms })
         });
@@ -278,7 +279,7 @@ impl Shared {
             message.lease_remaining_ms = Some(clamp(ends_ms - now_ms));
             state.credit = state.credit.saturating_sub(1);
             let key = key_of(&receipt);
-            self.broker.consumers.lock().insert(key, Arc::downgrade(self));
+            self.messaging.consumers.lock().insert(key, Arc::downgrade(self));
             state
                 .unsettled
                 .insert(key, PushedLease { receipt, lease_ms: ends_ms - since_ms, ends_ms });
@@ -303,7 +304,7 @@ impl Consumer {
                 return Err(end);
             }
             let (by, source) = (&shared.by, shared.source.as_source());
-            let reading = match shared.broker.judge_receiver(by, source).await {
+            let reading = match shared.messaging.judge_receiver(by, source).await {
                 // No majority can confirm the caller's rights now: nothing is handed out until one does.
                 Err(refusal) if is_passing(&refusal) => None,
                 judged => Some(judged.map_err(End::Refused)?),
@@ -345,7 +346,7 @@ impl Consumer {
             tokio::select! {
                 waited = wait => waited.map_err(End::Refused)?,
                 () = shared.over.cancelled() => {}
-                () = shared.broker.stopping.cancelled() => shared.finish(End::Stopping),
+                () = shared.messaging.stopping.cancelled() => shared.finish(End::Stopping),
             }
         }
     }
@@ -358,7 +359,7 @@ impl Consumer {
 
     /// Takes back a message that was handed out but did not reach the client: it counts as never leased.
     pub fn take_back(&self, message: &ReceivedMessage) {
-        let receipt = message.receipt.as_deref().and_then(|it| self.0.broker.open_receipt(it));
+        let receipt = message.receipt.as_deref().and_then(|it| self.0.messaging.open_receipt(it));
         if let Some(receipt) = receipt {
             self.0.forget([key_of(&receipt)]);
             drop(self.0.release(vec![(receipt, SettleAction::Withdraw)]));

@@ -2,8 +2,9 @@
 use super::*;
 use crate::broker::messages::sources::Source;
 use crate::broker::testing::{TestClock, broker_and_clock, log_in, user};
-use crate::broker::{Body, Caller, OutgoingMessage, QueueChange, Settlement};
+use crate::broker::{Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
 use crate::protocol::op::ReleaseOutcome;
+use crate::protocol::record::Right;
 use std::collections::BTreeSet;
 
 struct World {
@@ -15,7 +16,7 @@ struct World {
 async fn world() -> World {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
-    broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     World { broker, clock, ana }
 }
 
@@ -24,6 +25,7 @@ impl World {
         let message = |i: usize| OutgoingMessage::of(Body::Text(i.to_string()));
         let messages = (0..count).map(message).collect();
         self.broker
+            .messages
             .send(&self.ana, "q", messages, crate::broker::Durability::Quorum, None)
             .await
             .unwrap();
@@ -32,29 +34,32 @@ impl World {
     async fn consume(&self, by: &Caller, window: Window) -> Consumer {
         let source = SourceName::Queue("q".into());
         let terms = ConsumerTerms { source, lease_seconds: Some(60), window };
-        self.broker.consume(by.clone(), terms).await.unwrap()
+        self.broker.messages.consume(by.clone(), terms).await.unwrap()
     }
 
     async fn settle(&self, message: &ReceivedMessage, action: Action) {
         let receipt = message.receipt.clone().unwrap();
         let settlement = vec![Settlement::new(receipt, action)];
-        self.broker.settle(&self.ana, Source::Queue("q"), settlement).await.unwrap();
+        self.broker.messages.settle(&self.ana, Source::Queue("q"), settlement).await.unwrap();
     }
 
     /// Settles as another node would: the consumers of this node are not informed.
     async fn settle_elsewhere(&self, message: &ReceivedMessage, action: SettleAction) {
-        let receipt = self.broker.open_receipt(message.receipt.as_deref().unwrap()).unwrap();
-        let (_, record) = self.broker.catalog.stream_by_generation(receipt.generation).unwrap();
-        let stream = self.broker.live_stream(&record).unwrap();
+        let receipt =
+            self.broker.messages.open_receipt(message.receipt.as_deref().unwrap()).unwrap();
+        let (_, record) =
+            self.broker.records.catalog.stream_by_generation(receipt.generation).unwrap();
+        let stream = self.broker.objects.live_stream(&record).unwrap();
         let items = vec![receipt.item(action)];
-        let settled = self.broker.operations.settle(&stream, receipt.reader, items, false).await;
+        let settled =
+            self.broker.messages.operations.settle(&stream, receipt.reader, items, false).await;
         assert_eq!(settled, [Settled::Done]);
     }
 
     async fn receive(&self, max_messages: i32) -> Vec<ReceivedMessage> {
         let request =
             ReceiveRequest { max_messages, wait_seconds: 10, ..ReceiveRequest::default() };
-        self.broker.receive(&self.ana, Source::Queue("q"), request, || {}).await.unwrap()
+        self.broker.messages.receive(&self.ana, Source::Queue("q"), request, || {}).await.unwrap()
     }
 }
 
@@ -99,7 +104,7 @@ async fn a_full_window_opens_when_a_message_is_settled_or_its_lease_is_over() {
     world.clock.advance_ms(60_000);
     next(&mut consumer).await.unwrap();
     assert_eq!(consumer.handle().unsettled(), 2);
-    assert_eq!(world.broker.consumers.lock().len(), 2);
+    assert_eq!(world.broker.messages.consumers.lock().len(), 2);
 }
 
 #[tokio::test]
@@ -143,7 +148,7 @@ async fn an_end_gives_back_what_is_unsettled() {
             let outcome = ReleaseOutcome::HandedBack;
             world.settle(message, Action::Release { outcome, delay_seconds: None }).await;
         }
-        assert!(world.broker.consumers.lock().is_empty());
+        assert!(world.broker.messages.consumers.lock().is_empty());
     }
 }
 
@@ -186,11 +191,11 @@ async fn r45_rights_are_checked_at_each_delivery() {
     let world = world().await;
     let eva = user(&world.broker, "eva").await;
     let grant = BTreeSet::from([Right::Receive]);
-    world.broker.put_grant(&world.ana, "q", "eva", grant).await.unwrap();
+    world.broker.objects.put_grant(&world.ana, "q", "eva", grant).await.unwrap();
     world.send(3).await;
     let mut consumer = world.consume(&eva, Window::Credit(3)).await;
     next(&mut consumer).await.unwrap();
-    world.broker.delete_grant(&world.ana, "q", "eva").await.unwrap();
+    world.broker.objects.delete_grant(&world.ana, "q", "eva").await.unwrap();
     let forbidden = End::Refused(Refusal::Forbidden { needs: "receive" });
     assert_eq!(next(&mut consumer).await.unwrap_err(), forbidden);
     consumer.end(Farewell::Failed).await;
@@ -204,7 +209,7 @@ async fn r45_a_session_that_ends_ends_its_consumers_while_they_wait() {
     let session = log_in(&world.broker, "ana").await;
     let mut consumer = world.consume(&session, Window::Credit(3)).await;
     assert!(waits(&mut consumer).await);
-    world.broker.log_out_current(&session).await.unwrap();
+    world.broker.access.log_out_current(&session).await.unwrap();
     let unauthenticated = End::Refused(Refusal::Unauthenticated);
     assert_eq!(next(&mut consumer).await.unwrap_err(), unauthenticated);
 }
@@ -212,14 +217,14 @@ async fn r45_a_session_that_ends_ends_its_consumers_while_they_wait() {
 #[tokio::test]
 async fn a_new_password_ends_what_the_old_one_opened() {
     let world = world().await;
-    assert!(world.broker.is_current(&world.ana));
+    assert!(world.broker.access.is_current(&world.ana));
     let patch = crate::broker::UserPatch {
         password: Some("another horse".into()),
         current_password: Some(crate::broker::testing::PASSWORD.into()),
         ..Default::default()
     };
-    world.broker.update_user(&world.ana, "ana", patch, None).await.unwrap();
-    assert!(!world.broker.is_current(&world.ana));
+    world.broker.access.update_user(&world.ana, "ana", patch, None).await.unwrap();
+    assert!(!world.broker.access.is_current(&world.ana));
 }
 
 #[tokio::test]
@@ -227,7 +232,7 @@ async fn a_stop_ends_it() {
     let world = world().await;
     let mut consumer = world.consume(&world.ana, Window::Credit(3)).await;
     assert!(waits(&mut consumer).await);
-    world.broker.stopping.cancel();
+    world.broker.messages.stopping.cancel();
     assert_eq!(next(&mut consumer).await.unwrap_err(), End::Stopping);
 }
 
@@ -236,29 +241,29 @@ async fn a_subscription_is_consumed_and_given_back_and_paused() {
     use crate::broker::{SubscriptionChange, TopicChange};
     let World { broker, clock, ana } = world().await;
     let change = |paused| SubscriptionChange { paused: Some(paused), ..Default::default() };
-    broker.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
-    broker.put_subscription(&ana, "t", "s", &change(false)).await.unwrap();
+    broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
+    broker.objects.put_subscription(&ana, "t", "s", &change(false)).await.unwrap();
     let messages = ["1", "2"].map(|text| OutgoingMessage::of(Body::Text(text.into()))).into();
     let durability = crate::broker::Durability::Quorum;
-    broker.publish(&ana, "t", messages, durability, true, None).await.unwrap();
+    broker.messages.publish(&ana, "t", messages, durability, true, None).await.unwrap();
     let source = SourceName::Subscription { topic: "t".into(), name: "s".into() };
     let window = Window::Credit(2);
     let terms = ConsumerTerms { source: source.clone(), lease_seconds: Some(60), window };
-    let mut consumer = broker.consume(ana.clone(), terms).await.unwrap();
+    let mut consumer = broker.messages.consume(ana.clone(), terms).await.unwrap();
     let first = next(&mut consumer).await.unwrap();
     let receipt = first.receipt.unwrap();
-    assert_eq!(broker.source_of_receipt(&receipt).await, Ok(source.clone()));
-    broker.update_subscription(&ana, "t", "s", &change(true), None).await.unwrap();
+    assert_eq!(broker.messages.source_of_receipt(&receipt).await, Ok(source.clone()));
+    broker.objects.update_subscription(&ana, "t", "s", &change(true), None).await.unwrap();
     assert!(waits(&mut consumer).await, "what is leased ahead stays here");
-    broker.update_subscription(&ana, "t", "s", &change(false), None).await.unwrap();
+    broker.objects.update_subscription(&ana, "t", "s", &change(false), None).await.unwrap();
     let second = next(&mut consumer).await.unwrap();
     let settlement = Settlement::new(receipt, Action::Ack);
-    broker.settle(&ana, source.as_source(), vec![settlement]).await.unwrap();
+    broker.messages.settle(&ana, source.as_source(), vec![settlement]).await.unwrap();
     assert_eq!(consumer.handle().unsettled(), 1);
     consumer.end(Farewell::Failed).await;
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
     clock.advance_ms(1);
-    let back = broker.receive(&ana, source.as_source(), request, || {}).await.unwrap();
+    let back = broker.messages.receive(&ana, source.as_source(), request, || {}).await.unwrap();
     let back: Vec<_> = back.into_iter().map(|m| (m.id, m.failure_count)).collect();
     assert_eq!(back, [(second.id, 1)]);
 }

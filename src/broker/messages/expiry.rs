@@ -1,8 +1,9 @@
 //! Worker: drops expired messages, makes dead letters of those that failed too often, and removes the rows
 //! of purges.
 
+use super::Messaging;
 use crate::base::ids::{Generation, SubscriptionId};
-use crate::broker::{Answer, Broker, Refusal};
+use crate::broker::{Answer, Refusal};
 use crate::protocol::record::{Kind, Record, RecordKey, Value};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::settings;
@@ -26,7 +27,7 @@ fn streams(waiting: &Waiting) -> MutexGuard<'_, BTreeSet<Generation>> {
     waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Broker {
+impl Messaging {
     /// Runs until the node stops.
     pub async fn run_upkeep(self: Arc<Self>, worker: Worker) {
         let left_over = self.coordinator.replica().left_over().clone();
@@ -87,7 +88,7 @@ impl Broker {
         let Some((key, record)) = self.catalog.stream_by_generation(generation) else {
             return Ok(false);
         };
-        let Some(stream) = self.live_stream(&record) else { return Ok(false) };
+        let Some(stream) = self.objects.live_stream(&record) else { return Ok(false) };
         let mut is_some_left = false;
         let internal = |why| {
             tracing::debug!(%why, stream = %generation, "upkeep was refused");
@@ -127,7 +128,7 @@ impl Broker {
         let last = page.last().map(|(key, _)| key.name.clone());
         let is_end = page.len() < HEADS;
         for (_, record) in page {
-            let Some(stream) = self.live_stream(&record) else { continue };
+            let Some(stream) = self.objects.live_stream(&record) else { continue };
             if self.has_links(&record) {
                 self.coordinator.replica().left_over().note(record.generation);
             }

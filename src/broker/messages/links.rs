@@ -3,9 +3,9 @@
 //! The coordinator of a publish forwards at once, after the durable store; the upkeep worker moves what is
 //! left. The rights of the subscription's creator are checked at each forward.
 
+use super::Messaging;
 use crate::base::ids::{LinkId, SubscriptionId, UserId};
 use crate::base::names::QueueName;
-use crate::broker::Broker;
 use crate::broker::object::Object;
 use crate::protocol::op;
 use crate::protocol::record::{Phase, Queue, Record, RecordKey, State, Topic, Value};
@@ -22,14 +22,14 @@ const CHUNK: usize = 100;
 /// After this many batches in a row of which nothing could be moved, the rest waits for a later run.
 const IN_VAIN_MAX: usize = 10;
 
-impl Broker {
+impl Messaging {
     /// The link of a subscription that delivers into a queue, if it may deliver now.
     fn link_of(&self, topic: (&Record, &Topic), key: &RecordKey, record: &Record) -> Option<Link> {
         let subscription = record.subscription()?;
         let target = subscription.deliver_to.as_ref()?;
         let is_idle = subscription.phase != Phase::Active
             || subscription.config.paused
-            || self.suspension(topic.1, subscription).is_some();
+            || self.objects.suspension(topic.1, subscription).is_some();
         if is_idle {
             return None;
         }
@@ -39,9 +39,9 @@ impl Broker {
         let (topic_name, _) = name.split_once('/')?;
         Some(Link {
             id: LinkId(record.generation.0),
-            source: self.stream_of(topic.0, topic.1).ok()?,
+            source: self.objects.stream_of(topic.0, topic.1).ok()?,
             reader: SubscriptionId::of(record.generation),
-            target: self.stream_of(&queue_record, queue).ok()?,
+            target: self.objects.stream_of(&queue_record, queue).ok()?,
             tells: Tells::Topic(topic_name.to_owned()),
         })
     }
@@ -141,7 +141,7 @@ impl Broker {
             .chain_update(record.generation.0)
             .finalize();
         let id = LinkId(hash[..16].try_into().expect("16 of 32 bytes"));
-        let target = self.stream_of(&record, queue).ok()?;
+        let target = self.objects.stream_of(&record, queue).ok()?;
         Some(Link { id, source, reader, target, tells: Tells::Death(at) })
     }
 

@@ -12,3 +12,61 @@ pub mod send;
 pub mod settle;
 pub mod sources;
 pub mod stats;
+
+use super::BrokerParts;
+use super::access::Access;
+use super::objects::Objects;
+use super::records::Records;
+use crate::base::seams::{Clock, Rng};
+use crate::metadata::{Catalog, Registers};
+use crate::replication::maintenance::Maintenance;
+use crate::replication::operations::Operations;
+use crate::replication::quorum::coordinator::Coordinator;
+use crate::security::{Keys, ReceiptSealer};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// Takes messages in, hands them out, and moves them along links.
+pub struct Messaging {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    objects: Arc<Objects>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    pub(super) coordinator: Arc<Coordinator>,
+    pub(super) operations: Arc<Operations>,
+    pub(super) maintenance: Arc<Maintenance>,
+    keys: Arc<Keys>,
+    receipts: Arc<ReceiptSealer>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    stopping: CancellationToken,
+    /// The leases of pushed messages, whose consumers are notified when one is settled.
+    consumers: consumers::LeaseHolders,
+}
+
+impl Messaging {
+    pub(super) fn new(
+        parts: &BrokerParts,
+        records: &Arc<Records>,
+        access: &Arc<Access>,
+        objects: &Arc<Objects>,
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            objects: objects.clone(),
+            catalog: parts.registers.catalog().clone(),
+            registers: parts.registers.clone(),
+            coordinator: parts.replication.coordinator.clone(),
+            operations: parts.replication.operations.clone(),
+            maintenance: parts.replication.maintenance.clone(),
+            keys: parts.keys.clone(),
+            receipts: parts.receipts.clone(),
+            clock: parts.clock.clone(),
+            rng: parts.rng.clone(),
+            stopping: parts.stopping.clone(),
+            consumers: consumers::LeaseHolders::default(),
+        }
+    }
+}

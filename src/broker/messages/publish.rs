@@ -1,8 +1,9 @@
 //! Publishing, which is sending into a topic.
 
+use super::Messaging;
 use super::send::{Durability, Intake, OutgoingMessage, SendResult, SendStatus};
 use crate::base::names::TopicName;
-use crate::broker::{Address, Answer, Broker, Caller, Refusal};
+use crate::broker::{Address, Answer, Caller, Refusal};
 use crate::protocol::record::{Record, Right, Topic};
 use crate::protocol::stream::SubscriptionSet;
 use crate::replication::operations::send::{Outgoing, Sender, Stored};
@@ -16,7 +17,7 @@ pub struct PublishResult {
     pub matched: i32,
 }
 
-impl Broker {
+impl Messaging {
     /// Publishes messages to a topic: each reaches every subscription that matches, or none. One
     /// result per message, in order. With `require_route` a message that no subscription wants is
     /// refused.
@@ -32,8 +33,8 @@ impl Broker {
         require_route: bool,
         key: Option<&str>,
     ) -> Answer<Vec<PublishResult>> {
-        let admit = |_: &Record, topic: &Topic| self.require(by, topic, Right::Publish);
-        let (_, record) = self.object_named(topic, admit).await?;
+        let admit = |_: &Record, topic: &Topic| self.access.require(by, topic, Right::Publish);
+        let (_, record) = self.objects.object_named(topic, admit).await?;
         let value = record.topic().ok_or(Refusal::TopicNotFound)?;
         let name = TopicName::parse(topic).map_err(|_| Refusal::TopicNotFound)?;
         let intake = Intake {
@@ -44,10 +45,10 @@ impl Broker {
             retention_seconds: value.config.retention_seconds,
             dedup_seconds: value.config.dedup_seconds,
         };
-        let stream = self.stream_of(&record, value)?;
+        let stream = self.objects.stream_of(&record, value)?;
         let (mut fits, mut verdicts) = self.take_in(by, &intake, messages, key)?;
         if require_route {
-            let readers = self.readers_of(record.generation).await?;
+            let readers = self.objects.readers_of(record.generation).await?;
             refuse_unroutable(&readers, &mut fits, &mut verdicts);
         }
         let stored = if fits.is_empty() {

@@ -1,13 +1,14 @@
 //! Receipts: the sealed proof that a client holds a message. They name queue, message and lease,
 //! so that any node can use them without looking anything up.
 
+use super::Messaging;
 use super::consumers::SourceName;
 use super::sources::{Address, Reading};
 use crate::base::encode::encode;
 use crate::base::ids::{Generation, RequesterId, SubscriptionId};
 use crate::base::limits::REGISTER_TIME;
 use crate::broker::objects::name_of;
-use crate::broker::{Answer, Broker, Outcome, Refusal};
+use crate::broker::{Answer, Outcome, Refusal};
 use crate::protocol::op::{SettleAction, SettleItem};
 use crate::protocol::stream::Place;
 use crate::replication::operations::receive::Lease;
@@ -66,7 +67,7 @@ pub fn fingerprint(address: &Address) -> u32 {
     crc32c::crc32c(address.to_string().as_bytes())
 }
 
-impl Broker {
+impl Messaging {
     /// Where the message of a receipt comes from.
     ///
     /// # Errors

@@ -1,10 +1,11 @@
 //! Receiving: try to lease messages, wait for a notification, try again. The caller is judged before each
 //! try, and once more before it gets messages [R45].
 
+use super::Messaging;
 use super::sources::{Reading, Source};
 use crate::base::ids::RequesterId;
 use crate::base::limits;
-use crate::broker::{Answer, Broker, Caller, Outcome, Refusal};
+use crate::broker::{Answer, Caller, Outcome, Refusal};
 use crate::message::envelope::Content;
 use crate::protocol::op::SettleAction;
 use crate::protocol::stream::MessageId;
@@ -59,7 +60,7 @@ pub struct ReceivedMessage {
     pub lease_remaining_ms: Option<i32>,
 }
 
-impl Broker {
+impl Messaging {
     /// Leases messages, waiting for one if asked to. Empty: there is none. `idle` is called
     /// before the receiver waits, so that it gives up what it need not hold meanwhile.
     ///
@@ -75,7 +76,7 @@ impl Broker {
         self.receive_within(by, source, request, limits::RECEIVE_BYTES_MAX, idle).await
     }
 
-    /// [`Broker::receive`] with another limit on the bytes of all bodies; one message always fits.
+    /// [`Self::receive`] with another limit on the bytes of all bodies; one message always fits.
     pub(in crate::broker) async fn receive_within(
         &self,
         by: &Caller,
@@ -209,7 +210,7 @@ impl Broker {
             }
             let allowed =
                 self.recheck_receiver(by, source).and_then(|it| self.require_visible(by, &it));
-            self.after_settling(reading.stream.generation);
+            self.objects.after_settling(reading.stream.generation);
             // A caller that lost its right meanwhile gets nothing. The messages are settled all the same,
             // so a plain refusal would be wrong: it says that nothing happened.
             if allowed.is_err() {
@@ -269,8 +270,8 @@ mod tests {
     use super::*;
     use crate::broker::testing::{broker, broker_and_clock, user};
     use crate::broker::{
-        Action, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, Settlement, UserPatch,
-        Verdict,
+        Action, Broker, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, Settlement,
+        UserPatch, Verdict,
     };
     use crate::message::envelope::Body;
     use crate::protocol::record::Right;
@@ -284,7 +285,7 @@ mod tests {
     async fn send(broker: &Broker, by: &Caller, text: &str) {
         let body = Body::Text(text.to_owned());
         let message = OutgoingMessage::of(body);
-        broker.send(by, "q", vec![message], Durability::Quorum, None).await.unwrap();
+        broker.messages.send(by, "q", vec![message], Durability::Quorum, None).await.unwrap();
     }
 
     fn dead(max_messages: i32, wait_seconds: i32) -> ReceiveRequest {
@@ -296,11 +297,12 @@ mod tests {
     async fn poison(broker: &Broker, by: &Caller) {
         let q = Source::Queue("q");
         let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-        let mut got = broker.receive(by, q, request, || {}).await.unwrap();
+        let mut got = broker.messages.receive(by, q, request, || {}).await.unwrap();
         let receipt = got.remove(0).receipt.unwrap();
         let outcome = ReleaseOutcome::Poison;
         let action = Action::Release { outcome, delay_seconds: None };
-        let settled = broker.settle(by, q, vec![Settlement::new(receipt, action)]).await.unwrap();
+        let settled =
+            broker.messages.settle(by, q, vec![Settlement::new(receipt, action)]).await.unwrap();
         assert!(matches!(settled[0], Verdict::Done { .. }));
     }
 
@@ -325,7 +327,7 @@ mod tests {
                     let _ = idle.send(());
                 }
             };
-            broker.receive(&by, Source::Queue("q"), request, tell).await
+            broker.messages.receive(&by, Source::Queue("q"), request, tell).await
         });
         idles.await.unwrap();
         receive
@@ -340,11 +342,11 @@ mod tests {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
         let first = waiting(&broker, &eva).await;
         let second = waiting(&broker, &ana).await;
-        broker.delete_grant(&ana, "q", "eva").await.unwrap();
+        broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
         send(&broker, &ana, "hello").await;
         assert_eq!(soon(first).await.unwrap_err(), Refusal::Forbidden { needs: "receive" });
         assert_eq!(soon(second).await.unwrap().len(), 1);
@@ -355,20 +357,24 @@ mod tests {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
         let q = Source::Queue("q");
         for auto_ack in [false, true] {
             send(&broker, &ana, "secret").await;
-            let reading = broker.reading(&eva, q, Right::Receive).await.unwrap();
-            let granted = broker.look(&eva, &reading, &wait(), 1 << 20).await.unwrap();
+            let reading = broker.messages.reading(&eva, q, Right::Receive).await.unwrap();
+            let granted = broker.messages.look(&eva, &reading, &wait(), 1 << 20).await.unwrap();
             assert_eq!(granted.deliveries.len(), 1);
-            broker.delete_grant(&ana, "q", "eva").await.unwrap();
-            let handed = broker.hand_out(&eva, q, &reading, granted, auto_ack).await;
+            broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
+            let handed = broker.messages.hand_out(&eva, q, &reading, granted, auto_ack).await;
             assert_eq!(handed.unwrap_err(), Refusal::Forbidden { needs: "receive" });
-            let next = broker.receive(&ana, q, wait(), || {}).await.unwrap();
+            let next = broker.messages.receive(&ana, q, wait(), || {}).await.unwrap();
             assert_eq!((next.len(), next[0].receive_count), (1, 1), "nobody had it before");
-            broker.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
+            broker
+                .objects
+                .put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive]))
+                .await
+                .unwrap();
         }
     }
 
@@ -376,10 +382,10 @@ mod tests {
     async fn r45_a_new_password_ends_a_wait_that_began_with_the_old_one() {
         let broker = broker();
         let (root, eva) = (user(&broker, "root").await, user(&broker, "eva").await);
-        broker.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&eva, "q", QueueChange::default()).await.unwrap();
         let receiving = waiting(&broker, &eva).await;
         let patch = UserPatch { password: Some("another horse".into()), ..UserPatch::default() };
-        broker.update_user(&root, "eva", patch, None).await.unwrap();
+        broker.access.update_user(&root, "eva", patch, None).await.unwrap();
         send(&broker, &root, "secret").await;
         assert_eq!(soon(receiving).await.unwrap_err(), Refusal::Unauthenticated);
     }
@@ -388,12 +394,12 @@ mod tests {
     async fn r20_a_lease_that_ran_out_while_the_caller_was_judged_is_not_handed_out() {
         let (broker, clock) = broker_and_clock();
         let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "late").await;
-        let reading = broker.reading(&ana, q, Right::Receive).await.unwrap();
-        let granted = broker.look(&ana, &reading, &wait(), 1 << 20).await.unwrap();
+        let reading = broker.messages.reading(&ana, q, Right::Receive).await.unwrap();
+        let granted = broker.messages.look(&ana, &reading, &wait(), 1 << 20).await.unwrap();
         clock.advance_ms(granted.deliveries[0].lease.duration_ms + 1);
-        let handed = broker.hand_out(&ana, q, &reading, granted, false).await;
+        let handed = broker.messages.hand_out(&ana, q, &reading, granted, false).await;
         assert!(matches!(handed, Err(Refusal::Overloaded { .. })), "{handed:?}");
     }
 
@@ -401,7 +407,7 @@ mod tests {
     async fn a_cancelled_receive_hands_its_message_to_the_next() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let first = waiting(&broker, &ana).await;
         let second = waiting(&broker, &ana).await;
         first.abort();
@@ -414,11 +420,11 @@ mod tests {
     async fn who_waits_for_the_dead_is_woken_by_a_death_and_not_by_a_message() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let first = waiting_for(&broker, &ana, dead(1, 30)).await;
         let second = waiting_for(&broker, &ana, dead(1, 30)).await;
-        let entry = broker.get_queue(&ana, "q").await.unwrap();
-        let stats = broker.queue_stats(&entry).await.unwrap();
+        let entry = broker.objects.get_queue(&ana, "q").await.unwrap();
+        let stats = broker.messages.queue_stats(&entry).await.unwrap();
         assert_eq!(stats.receivers_waiting, 2);
         send(&broker, &ana, "one").await;
         poison(&broker, &ana).await;
@@ -429,7 +435,7 @@ mod tests {
         let outcome = ReleaseOutcome::HandedBack;
         let action = Action::Release { outcome, delay_seconds: None };
         let back = vec![Settlement::new(receipt, action)];
-        broker.settle(&ana, Source::Queue("q"), back).await.unwrap();
+        broker.messages.settle(&ana, Source::Queue("q"), back).await.unwrap();
         assert_eq!(soon(second).await.unwrap()[0].id, got[0].id);
     }
 
@@ -437,12 +443,12 @@ mod tests {
     async fn two_receivers_of_the_dead_do_not_reach_for_the_same_one() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         for text in ["one", "two"] {
             send(&broker, &ana, text).await;
             poison(&broker, &ana).await;
         }
-        let one = || broker.receive(&ana, Source::Queue("q"), dead(1, 0), || {});
+        let one = || broker.messages.receive(&ana, Source::Queue("q"), dead(1, 0), || {});
         let (a, b) = tokio::join!(one(), one());
         let (a, b) = (a.unwrap(), b.unwrap());
         assert_eq!((a.len(), b.len()), (1, 1));
@@ -455,12 +461,12 @@ mod tests {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", BTreeSet::from([Right::Receive])).await.unwrap();
         send(&broker, &ana, "one").await;
         let first = waiting_for(&broker, &eva, dead(1, 30)).await;
         let second = waiting_for(&broker, &ana, dead(1, 30)).await;
-        broker.delete_grant(&ana, "q", "eva").await.unwrap();
+        broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
         poison(&broker, &ana).await;
         assert_eq!(soon(first).await.unwrap_err(), Refusal::Forbidden { needs: "receive" });
         assert_eq!(soon(second).await.unwrap().len(), 1);
@@ -470,12 +476,13 @@ mod tests {
     async fn a_receive_goes_on_when_its_queue_is_deleted_and_made_anew() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let waits = waiting(&broker, &ana).await;
-        let gone = broker.delete_queue(&ana, "q", crate::broker::Messages::Discard, None).await;
+        let gone =
+            broker.objects.delete_queue(&ana, "q", crate::broker::Messages::Discard, None).await;
         gone.unwrap();
         assert_eq!(soon(waits).await.unwrap_err(), Refusal::QueueNotFound);
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let waits = waiting(&broker, &ana).await;
         send(&broker, &ana, "anew").await;
         assert_eq!(soon(waits).await.unwrap().len(), 1);

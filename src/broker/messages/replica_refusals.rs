@@ -1,13 +1,14 @@
 //! What the refusals of replicas mean to a client.
 
+use super::Messaging;
 use crate::base::limits;
 use crate::base::names::{SubscriptionName, TopicName};
 use crate::broker::refusal::CHANGED;
-use crate::broker::{Address, Answer, Broker, Outcome, Refusal};
+use crate::broker::{Address, Answer, Outcome, Refusal};
 use crate::protocol::op;
 use crate::protocol::record::{Ending, Kind, RecordKey};
 
-impl Broker {
+impl Messaging {
     /// What a replica's refusal means to a client.
     pub(in crate::broker) async fn refusal_of(
         &self,
@@ -104,7 +105,8 @@ impl Broker {
     async fn refusal_of_sealed(&self, address: &Address) -> Refusal {
         let is_there = match address {
             Address::Queue(name) => {
-                if self.confirm(&RecordKey::new(Kind::Queue, name.as_str())).await.is_err() {
+                if self.records.confirm(&RecordKey::new(Kind::Queue, name.as_str())).await.is_err()
+                {
                     return CHANGED;
                 }
                 match self.catalog.queue(name).and_then(|r| r.queue().map(|q| q.ending)) {
@@ -113,13 +115,13 @@ impl Broker {
                 }
             }
             Address::Topic(name) => {
-                self.confirm(&RecordKey::new(Kind::Topic, name.as_str())).await.is_err()
+                self.records.confirm(&RecordKey::new(Kind::Topic, name.as_str())).await.is_err()
                     || self.catalog.topic(name).is_some()
             }
             Address::Subscription(name) => {
                 let (topic, name) = name.split_once('/').unwrap_or_default();
-                self.confirm(&RecordKey::new(Kind::Topic, topic)).await.is_err()
-                    || self.confirm(&RecordKey::subscription(topic, name)).await.is_err()
+                self.records.confirm(&RecordKey::new(Kind::Topic, topic)).await.is_err()
+                    || self.records.confirm(&RecordKey::subscription(topic, name)).await.is_err()
                     || match (TopicName::parse(topic), SubscriptionName::parse(name)) {
                         (Ok(topic), Ok(name)) => self.catalog.subscription(&topic, &name).is_some(),
                         _ => false,

@@ -1,9 +1,10 @@
 //! Sending: rights and sizes from the catalog, then one store for the whole batch.
 
+use super::Messaging;
 use crate::base::ids::Generation;
 use crate::base::limits;
 use crate::broker::access::rights::queue_name;
-use crate::broker::{Address, Answer, Broker, Caller, Fault, Refusal};
+use crate::broker::{Address, Answer, Caller, Fault, Refusal};
 use crate::crdt::dot::{Dot, SendKey};
 use crate::message::envelope::{Body, Content};
 use crate::protocol::op;
@@ -107,7 +108,7 @@ impl Intake {
     }
 }
 
-impl Broker {
+impl Messaging {
     /// Sends messages into a queue. One result per message, in order. With a `key`, message `i` of this
     /// caller is known as (key, `i`) during the queue's deduplication window.
     ///
@@ -122,13 +123,13 @@ impl Broker {
         key: Option<&str>,
     ) -> Answer<Vec<SendResult>> {
         let admit = |_: &Record, queue: &Queue| {
-            self.require(by, queue, Right::Send)?;
+            self.access.require(by, queue, Right::Send)?;
             if queue.ending == Ending::Drain { Err(Refusal::Draining) } else { Ok(()) }
         };
-        let (_, record) = self.object_named(queue, admit).await?;
+        let (_, record) = self.objects.object_named(queue, admit).await?;
         let value = record.queue().ok_or(Refusal::QueueNotFound)?;
         let intake = Intake::of_queue(queue_name(queue)?, record.generation, value);
-        let stream = self.stream_of(&record, value)?;
+        let stream = self.objects.stream_of(&record, value)?;
         let (fits, verdicts) = self.take_in(by, &intake, messages, key)?;
         let stored = if fits.is_empty() {
             Vec::new()

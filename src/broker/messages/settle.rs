@@ -1,10 +1,11 @@
 //! Settling: receipts are opened without a look-up, and settled in batches.
 
+use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
 use super::receive::clamp;
 use super::sources::{Reading, Source};
 use crate::base::limits;
-use crate::broker::{Answer, Broker, Caller, Fault, Refusal};
+use crate::broker::{Answer, Caller, Fault, Refusal};
 use crate::message::envelope::Reason;
 use crate::protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use crate::protocol::record::Right;
@@ -79,7 +80,7 @@ pub enum Verdict {
     Refused(Refusal),
 }
 
-impl Broker {
+impl Messaging {
     /// Settles receipts of a queue. One verdict per receipt, in order.
     ///
     /// # Errors
@@ -95,7 +96,7 @@ impl Broker {
         let mut opened = self.judge_receipts(&reading, &settlements);
         let is_stale = |it: &Result<Receipt, Verdict>| matches!(it, Err(Verdict::Lost));
         if opened.iter().any(is_stale) {
-            match self.confirm_all(&source.keys()?).await {
+            match self.records.confirm_all(&source.keys()?).await {
                 Ok(()) => {
                     reading = self.reading(by, source, Right::Receive).await?;
                     opened = self.judge_receipts(&reading, &settlements);
@@ -128,7 +129,7 @@ impl Broker {
                 settled[i] = Some(outcome);
             }
         }
-        self.after_settling(reading.stream.generation);
+        self.objects.after_settling(reading.stream.generation);
         let is_sealed = settled.contains(&Some(Settled::Refused(op::ReplicaRefusal::Sealed)));
         let refusal_of = self.refusals_of(&reading.address, is_sealed).await;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(began_ms);

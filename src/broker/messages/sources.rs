@@ -1,11 +1,12 @@
 //! The queues and subscriptions that messages are received from, and the settings that apply there.
 
+use super::Messaging;
 use crate::base::ids::SubscriptionId;
 use crate::base::names::{QueueName, TopicName};
 use crate::broker::access::rights::{queue_name, right_name};
 use crate::broker::object::Object as _;
 use crate::broker::objects::subscriptions::subscription_keys;
-use crate::broker::{Answer, Broker, Caller, Refusal};
+use crate::broker::{Answer, Caller, Refusal};
 use crate::message::envelope::{Died, Reason};
 use crate::protocol::lease::Death;
 use crate::protocol::record::{Phase, Queue, RecordKey, Right};
@@ -100,7 +101,7 @@ impl Reading {
     }
 }
 
-impl Broker {
+impl Messaging {
     /// The reader that a client names, if the caller has the right. Browsing is refused to a creator that lost
     /// the right to subscribe.
     ///
@@ -112,19 +113,19 @@ impl Broker {
         source: Source<'_>,
         right: Right,
     ) -> Answer<Reading> {
-        self.look_up(&source.keys()?, || self.known_reading(by, source, right)).await
+        self.records.look_up(&source.keys()?, || self.known_reading(by, source, right)).await
     }
 
     /// The reader for a receive, if the caller's credential and right still hold [R45].
     pub(super) async fn judge_receiver(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
-        self.revalidate(by).await?;
+        self.access.revalidate(by).await?;
         self.reading(by, source, Right::Receive).await
     }
 
     /// [`Self::judge_receiver`] by this node's copies alone, for a caller that has passed it before: a refusal
     /// then comes from a later record, and needs no confirmation.
     pub(super) fn recheck_receiver(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
-        if !self.is_current(by) {
+        if !self.access.is_current(by) {
             return Err(Refusal::Unauthenticated);
         }
         self.known_reading(by, source, Right::Receive)
@@ -144,7 +145,7 @@ impl Broker {
     /// Refuses when the messages are hidden from the caller, as the creator lost the right to subscribe.
     /// Administrators see them.
     pub(super) fn require_visible(&self, by: &Caller, reading: &Reading) -> Answer<()> {
-        match reading.is_suspended && !self.is_admin(by) {
+        match reading.is_suspended && !self.access.is_admin(by) {
             true => Err(Refusal::Forbidden { needs: right_name(Right::Subscribe) }),
             false => Ok(()),
         }
@@ -152,9 +153,9 @@ impl Broker {
 
     /// Subscriptions have no grants: the caller must be the creator or an administrator.
     fn reading_subscription(&self, by: &Caller, topic: &str, name: &str) -> Answer<Reading> {
-        let found = self.known_subscription(&subscription_keys(topic, name)?)?;
+        let found = self.objects.known_subscription(&subscription_keys(topic, name)?)?;
         let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
-        self.require_creator_of(by, subscription)?;
+        self.objects.require_creator_of(by, subscription)?;
         if subscription.deliver_to.is_some() {
             return Err(Refusal::DeliversToQueue);
         }
@@ -162,10 +163,10 @@ impl Broker {
         let topic = record.topic().ok_or(Refusal::TopicNotFound)?;
         // Suspended, or not yet in the set: nothing is delivered.
         let is_active = subscription.phase == Phase::Active;
-        let is_suspended = self.suspension(topic, subscription).is_some();
+        let is_suspended = self.objects.suspension(topic, subscription).is_some();
         let config = &subscription.config;
         Ok(Reading {
-            stream: self.stream_of(record, topic)?,
+            stream: self.objects.stream_of(record, topic)?,
             address: Address::Subscription(crate::broker::objects::name_of(&found.key)),
             reader: SubscriptionId::of(found.record.generation),
             lease_seconds: config.lease_seconds,
@@ -181,9 +182,9 @@ impl Broker {
         let name = queue_name(name)?;
         let record = self.catalog.queue(&name).ok_or(Refusal::QueueNotFound)?;
         let queue = record.queue().ok_or(Refusal::QueueNotFound)?;
-        self.require(by, queue, right)?;
+        self.access.require(by, queue, right)?;
         Ok(Reading {
-            stream: self.stream_of(&record, queue)?,
+            stream: self.objects.stream_of(&record, queue)?,
             address: Address::Queue(name),
             reader: SubscriptionId::QUEUE,
             lease_seconds: queue.config.lease_seconds,

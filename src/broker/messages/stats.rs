@@ -1,10 +1,11 @@
 //! How many messages there are: of a queue, of a subscription, of a topic.
 
+use super::Messaging;
 use super::browse::whole;
 use super::sources::Address;
 use crate::base::ids::SubscriptionId;
 use crate::base::names::QueueName;
-use crate::broker::{Answer, Broker, Entry, Refusal};
+use crate::broker::{Answer, Entry, Refusal};
 use crate::protocol::record::{Queue, Subscription, Topic};
 pub use crate::replication::operations::stats::CopyState;
 use crate::replication::operations::stats::Counted;
@@ -48,13 +49,13 @@ pub struct TopicStats {
     pub approximate: bool,
 }
 
-impl Broker {
+impl Messaging {
     /// Counts the messages of a queue that the caller was given.
     ///
     /// # Errors
     /// `QueueNotFound`, `Overloaded`.
     pub async fn queue_stats(&self, entry: &Entry<Queue>) -> Answer<QueueStats> {
-        let stream = self.stream_of(&entry.record, &entry.value)?;
+        let stream = self.objects.stream_of(&entry.record, &entry.value)?;
         let counting = self.operations.stats(&stream, SubscriptionId::QUEUE);
         match (counting.await, QueueName::parse(&entry.name)) {
             (Ok(counted), _) => Ok(self.shown(counted, &stream)),
@@ -63,7 +64,7 @@ impl Broker {
         }
     }
 
-    /// [`Broker::queue_stats`] of many queues, in their order. They are counted concurrently, so that
+    /// [`Self::queue_stats`] of many queues, in their order. They are counted concurrently, so that
     /// timeouts of silent replicas do not add up.
     pub async fn queues_stats(&self, entries: &[Entry<Queue>]) -> Vec<Answer<QueueStats>> {
         let mut counted = Vec::with_capacity(entries.len());
@@ -79,10 +80,10 @@ impl Broker {
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
     pub async fn subscription_stats(&self, entry: &Entry<Subscription>) -> Answer<QueueStats> {
-        let (_, stream) = self.topic_of(&entry.record).ok_or(Refusal::TopicNotFound)?;
+        let (_, stream) = self.objects.topic_of(&entry.record).ok_or(Refusal::TopicNotFound)?;
         let reader = SubscriptionId::of(entry.record.generation);
         let counted = self.operations.stats(&stream, reader).await;
-        let counted = self.or_refusal_of_topic(stream.generation, counted).await?;
+        let counted = self.objects.or_refusal_of_topic(stream.generation, counted).await?;
         Ok(self.shown(counted, &stream))
     }
 
@@ -91,9 +92,9 @@ impl Broker {
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
     pub async fn topic_stats(&self, entry: &Entry<Topic>) -> Answer<TopicStats> {
-        let stream = self.stream_of(&entry.record, &entry.value)?;
+        let stream = self.objects.stream_of(&entry.record, &entry.value)?;
         let kept = self.operations.kept(&stream).await;
-        let kept = self.or_refusal_of_topic(stream.generation, kept).await?;
+        let kept = self.objects.or_refusal_of_topic(stream.generation, kept).await?;
         let approximate = kept.is_being_purged;
         Ok(TopicStats { messages: whole(kept.messages), bytes: whole(kept.bytes), approximate })
     }

@@ -6,10 +6,11 @@
 //! ended. The worker below finishes what a crash or a lost quorum left, and ends the subscriptions whose
 //! topic, target queue or creator is gone.
 
+use super::Objects;
 use super::{Object, name_of};
 use crate::base::ids::{Generation, UserId};
 use crate::base::seams::blocking;
-use crate::broker::{Answer, Broker, Caller, Outcome, Refusal, check_if_match};
+use crate::broker::{Answer, Caller, Outcome, Refusal, check_if_match};
 use crate::metadata::{ChangeError, Draft};
 use crate::protocol::op::{self, Closes, Seal};
 use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, State, Topic, Value};
@@ -44,7 +45,7 @@ pub enum Deleted {
     Draining,
 }
 
-impl Broker {
+impl Objects {
     /// Deletes a queue.
     ///
     /// # Errors
@@ -69,7 +70,7 @@ impl Broker {
         if_match: Option<&str>,
     ) -> Answer<Deleted> {
         let admit = |record: &Record, object: &T| {
-            self.require_owner(by, object)?;
+            self.access.require_owner(by, object)?;
             check_if_match(if_match, record)
         };
         for _ in 0..TRIES_MAX {
@@ -157,7 +158,7 @@ impl Broker {
     async fn finish_deletion(&self, key: &RecordKey) -> Answer<()> {
         // While this node was away, another may have found a message and lifted the seal: then no
         // subscription may be ended.
-        self.confirm(key).await?;
+        self.records.confirm(key).await?;
         let record = self.catalog.get(key).filter(|record| record.state == State::Sealed);
         let Some(record) = record else { return Ok(()) };
         let completed = match key.kind {

@@ -1,13 +1,14 @@
 //! Grants: the rights that owners give others on their queues and topics. They are part of the object's
 //! record, so concurrent changes conflict, and name users by id, so they end with the user [R43, H55].
 
+use super::Objects;
 use super::{Object, live, name_of};
 use crate::base::limits::GRANTS_PER_OBJECT_MAX;
 use crate::broker::access::rights::{right_name, right_words};
 use crate::broker::access::users::user_in_path;
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Broker, Caller, Page, Refusal};
+use crate::broker::{Answer, Caller, Page, Refusal};
 use crate::protocol::record::{Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 /// The name that stands for every user.
 const EVERYONE: &str = "*";
 
-impl Broker {
+impl Objects {
     /// The grants on a queue, in the order of the grantees' names, for its owner.
     ///
     /// # Errors
@@ -62,7 +63,7 @@ impl Broker {
     /// Gives a user (or `*`, everyone) exactly these rights on a topic. Replaces an earlier grant.
     ///
     /// # Errors
-    /// As [`Broker::put_grant`], with `TopicNotFound`.
+    /// As [`Self::put_grant`], with `TopicNotFound`.
     pub async fn put_topic_grant(
         &self,
         by: &Caller,
@@ -84,7 +85,7 @@ impl Broker {
     /// Deletes a user's (or everyone's) grant on a topic. Succeeds also if there is none.
     ///
     /// # Errors
-    /// As [`Broker::delete_grant`], with `TopicNotFound`.
+    /// As [`Self::delete_grant`], with `TopicNotFound`.
     pub async fn delete_topic_grant(&self, by: &Caller, topic: &str, username: &str) -> Answer<()> {
         self.delete_grant_on::<Topic>(by, topic, username).await
     }
@@ -97,7 +98,7 @@ impl Broker {
         limit: i32,
     ) -> Answer<Page<Grant>> {
         let limit = page_limit(limit)?;
-        let admit = |_: &Record, object: &T| self.require_owner(by, object);
+        let admit = |_: &Record, object: &T| self.access.require_owner(by, object);
         let (_, record) = self.object_named(name, admit).await?;
         let (_, object) = live::<T>(Some(&record))?;
         let parts: [&[u8]; 2] = [b"grants", &record.generation.0];
@@ -131,7 +132,7 @@ impl Broker {
         };
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = live::<T>(latest)?;
-            self.require_owner(by, object)?;
+            self.access.require_owner(by, object)?;
             let grantee = self.grantee(&grant.grantee_name)?;
             let mut next = self.without_dead_grants(object);
             next.grants_mut().insert(grantee, grant.clone());
@@ -141,7 +142,7 @@ impl Broker {
             }
             Ok(Step::Write(self.changed(latest, next)))
         };
-        self.alter_with(&key, grantee_key(&grant.grantee_name).as_slice(), rule).await?;
+        self.records.alter_with(&key, grantee_key(&grant.grantee_name).as_slice(), rule).await?;
         let detail = format!("user={} rights={words}", grant.grantee_name);
         by.note("grant", (T::WORD, &name_of(&key)), &detail);
         Ok(grant)
@@ -158,7 +159,7 @@ impl Broker {
         let mut was_there = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = live::<T>(latest)?;
-            self.require_owner(by, object)?;
+            self.access.require_owner(by, object)?;
             let grantee = self.grantee(&username)?;
             if !object.grants().contains_key(&grantee) {
                 was_there = false;
@@ -169,11 +170,11 @@ impl Broker {
             was_there = true;
             Ok(Step::Write(self.changed(latest, next)))
         };
-        self.alter_with(&key, grantee_key(&username).as_slice(), rule).await?;
+        self.records.alter_with(&key, grantee_key(&username).as_slice(), rule).await?;
         if !was_there {
             // Another request may have deleted the grant just now, and other nodes may still accept it
             // [R42].
-            return self.await_known(&key).await;
+            return self.records.await_known(&key).await;
         }
         by.note("revoke", (T::WORD, &name_of(&key)), &format!("user={username}"));
         Ok(())
@@ -194,7 +195,7 @@ impl Broker {
         let mut next = object.clone();
         next.grants_mut().retain(|grantee, _| match grantee {
             Grantee::Everyone => true,
-            Grantee::User(id) => !self.is_gone(*id),
+            Grantee::User(id) => !self.access.is_gone(*id),
         });
         next
     }
@@ -247,7 +248,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::broker::testing::*;
-    use crate::broker::{Owned, QueueChange};
+    use crate::broker::{Broker, Owned, QueueChange};
     use futures_util::future::join_all;
 
     fn set(rights: &[Right]) -> BTreeSet<Right> {
@@ -259,12 +260,12 @@ mod tests {
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
-        broker.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         (broker, root, ana, eva)
     }
 
     async fn names(broker: &Broker, by: &Caller) -> Vec<String> {
-        let page = broker.list_grants(by, "q", None, 100).await.unwrap();
+        let page = broker.objects.list_grants(by, "q", None, 100).await.unwrap();
         page.items.into_iter().map(|grant| grant.grantee_name).collect()
     }
 
@@ -272,49 +273,49 @@ mod tests {
     async fn a_put_replaces_and_a_delete_takes_all() {
         let (broker, root, ana, eva) = scene().await;
         let both = set(&[Right::Send, Right::Receive]);
-        let grant = broker.put_grant(&ana, "q", "eva", both.clone()).await.unwrap();
+        let grant = broker.objects.put_grant(&ana, "q", "eva", both.clone()).await.unwrap();
         assert_eq!((grant.granted_by.as_str(), grant.grantee_name.as_str()), ("ana", "eva"));
         assert_eq!(grant.rights, both);
-        broker.put_grant(&root, "q", "eva", set(&[Right::Manage])).await.unwrap();
+        broker.objects.put_grant(&root, "q", "eva", set(&[Right::Manage])).await.unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
-        assert_eq!(broker.rights_on(&eva, &queue()), set(&[Right::Manage]));
-        broker.put_grant(&ana, "q", "*", set(&[Right::Send])).await.unwrap();
-        broker.put_grant(&ana, "q", "me", set(&[Right::Send])).await.unwrap();
+        assert_eq!(broker.access.rights_on(&eva, &queue()), set(&[Right::Manage]));
+        broker.objects.put_grant(&ana, "q", "*", set(&[Right::Send])).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "me", set(&[Right::Send])).await.unwrap();
         assert_eq!(names(&broker, &ana).await, ["*", "ana", "eva"]);
         for _ in 0..2 {
-            broker.delete_grant(&ana, "q", "eva").await.unwrap();
-            broker.delete_grant(&ana, "q", "*").await.unwrap();
+            broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
+            broker.objects.delete_grant(&ana, "q", "*").await.unwrap();
         }
-        assert!(broker.rights_on(&eva, &queue()).is_empty());
+        assert!(broker.access.rights_on(&eva, &queue()).is_empty());
         assert_eq!(names(&broker, &root).await, ["ana"]);
     }
 
     #[tokio::test]
     async fn only_owner_and_administrators_see_and_change_grants() {
         let (broker, _, ana, eva) = scene().await;
-        broker.put_grant(&ana, "q", "eva", set(&[Right::Manage])).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", set(&[Right::Manage])).await.unwrap();
         let refused = Refusal::NotOwner { what: "queue" };
         let rights = set(&[Right::Send]);
-        assert_eq!(broker.put_grant(&eva, "q", "eva", rights).await, Err(refused.clone()));
-        assert_eq!(broker.delete_grant(&eva, "q", "eva").await, Err(refused.clone()));
-        assert_eq!(broker.list_grants(&eva, "q", None, 100).await, Err(refused));
+        assert_eq!(broker.objects.put_grant(&eva, "q", "eva", rights).await, Err(refused.clone()));
+        assert_eq!(broker.objects.delete_grant(&eva, "q", "eva").await, Err(refused.clone()));
+        assert_eq!(broker.objects.list_grants(&eva, "q", None, 100).await, Err(refused));
     }
 
     #[tokio::test]
     async fn what_a_grant_must_name() {
         let (broker, _, ana, _) = scene().await;
         let rights = || set(&[Right::Send]);
-        let put = |queue, username, rights| broker.put_grant(&ana, queue, username, rights);
+        let put = |queue, username, rights| broker.objects.put_grant(&ana, queue, username, rights);
         assert_eq!(put("x", "eva", rights()).await, Err(Refusal::QueueNotFound));
         assert_eq!(put("q", "nobody", rights()).await, Err(Refusal::UserNotFound));
         assert_eq!(fault(&put("q", "eva", set(&[])).await.unwrap_err()), "rights");
         let of_topics = vec![Right::Browse, Right::Publish, Right::Subscribe];
-        let refused = broker.put_grant(&ana, "q", "eva", of_topics).await.unwrap_err();
+        let refused = broker.objects.put_grant(&ana, "q", "eva", of_topics).await.unwrap_err();
         assert_eq!(fault(&refused), "rights[1]");
-        broker.put_grant(&ana, "q", "eva", Queue::RIGHTS.iter().copied()).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", Queue::RIGHTS.iter().copied()).await.unwrap();
         assert_eq!(fault(&put("q", "not a name", rights()).await.unwrap_err()), "path.username");
         assert_eq!(fault(&put("no/queue", "eva", rights()).await.unwrap_err()), "path.queue");
-        let delete = |queue, username| broker.delete_grant(&ana, queue, username);
+        let delete = |queue, username| broker.objects.delete_grant(&ana, queue, username);
         assert_eq!(delete("x", "eva").await, Err(Refusal::QueueNotFound));
         assert_eq!(delete("q", "nobody").await, Err(Refusal::UserNotFound));
     }
@@ -322,14 +323,14 @@ mod tests {
     #[tokio::test]
     async fn h55_a_grant_dies_with_its_user() {
         let (broker, root, ana, eva) = scene().await;
-        broker.put_grant(&ana, "q", "eva", set(&[Right::Receive])).await.unwrap();
-        broker.delete_user(&root, "eva", Owned::Refuse, None).await.unwrap();
-        broker.has_long_missed(eva.user);
+        broker.objects.put_grant(&ana, "q", "eva", set(&[Right::Receive])).await.unwrap();
+        broker.objects.delete_user(&root, "eva", Owned::Refuse, None).await.unwrap();
+        broker.access.has_long_missed(eva.user);
         assert!(names(&broker, &ana).await.is_empty());
         let again = user(&broker, "eva").await;
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
-        assert!(broker.rights_on(&again, &queue()).is_empty());
-        broker.put_grant(&ana, "q", "root", set(&[Right::Send])).await.unwrap();
+        assert!(broker.access.rights_on(&again, &queue()).is_empty());
+        broker.objects.put_grant(&ana, "q", "root", set(&[Right::Send])).await.unwrap();
         assert_eq!(queue().grants.len(), 1);
     }
 
@@ -342,13 +343,14 @@ mod tests {
         }))
         .await;
         let rights = || set(&[Right::Send]);
-        let puts = users.iter().map(|it| broker.put_grant(&ana, "q", it.name.as_str(), rights()));
+        let puts =
+            users.iter().map(|it| broker.objects.put_grant(&ana, "q", it.name.as_str(), rights()));
         for put in join_all(puts).await {
             put.unwrap();
         }
         assert_eq!(names(&broker, &ana).await.len(), 10);
-        let first = broker.list_grants(&ana, "q", None, 6).await.unwrap();
-        let next = broker.list_grants(&ana, "q", first.next.as_deref(), 6).await.unwrap();
+        let first = broker.objects.list_grants(&ana, "q", None, 6).await.unwrap();
+        let next = broker.objects.list_grants(&ana, "q", first.next.as_deref(), 6).await.unwrap();
         assert_eq!((next.items[0].grantee_name.as_str(), next.items.len()), ("u6", 4));
         assert_eq!(next.next, None);
     }
@@ -358,37 +360,39 @@ mod tests {
         let (broker, _, ana, _) = scene().await;
         let record = queue_record(&broker, "q");
         let mut queue = record.queue().unwrap().clone();
-        let grant = broker.put_grant(&ana, "q", "*", set(&[Right::Send])).await.unwrap();
+        let grant = broker.objects.put_grant(&ana, "q", "*", set(&[Right::Send])).await.unwrap();
         let record = queue_record(&broker, "q");
         for n in 0..GRANTS_PER_OBJECT_MAX - 1 {
             let id = user_id(&broker, n).await;
             queue.grants.insert(Grantee::User(id), grant.clone());
         }
         queue.grants.insert(Grantee::Everyone, grant);
-        let full = broker.changed(&record, queue);
+        let full = broker.objects.changed(&record, queue);
         broker
+            .records
             .registers
             .change(RecordKey::new(Kind::Queue, "q"), record.version, full)
             .await
             .unwrap();
-        let refused = broker.put_grant(&ana, "q", "eva", set(&[Right::Send])).await;
+        let refused = broker.objects.put_grant(&ana, "q", "eva", set(&[Right::Send])).await;
         let limit = GRANTS_PER_OBJECT_MAX;
         assert_eq!(refused, Err(Refusal::Quota { what: "grants on one object", limit }));
-        broker.put_grant(&ana, "q", "*", set(&[Right::Receive])).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "*", set(&[Right::Receive])).await.unwrap();
     }
 
     /// The id of a new user, created without hashing a password and without the rate limit of registration.
     async fn user_id(broker: &Broker, n: usize) -> crate::base::ids::UserId {
-        let root = broker.catalog.user(&crate::base::names::UserName::parse("root").unwrap());
+        let root =
+            broker.records.catalog.user(&crate::base::names::UserName::parse("root").unwrap());
         let mut made = root.unwrap().user().unwrap().clone();
-        made.id = crate::base::ids::UserId::random(&*broker.rng);
+        made.id = crate::base::ids::UserId::random(&*broker.objects.rng);
         made.admin = false;
         let key = crate::protocol::record::RecordKey::new(
             crate::protocol::record::Kind::User,
             format!("made{n}"),
         );
         let id = made.id;
-        broker.create(&key, crate::protocol::record::Value::User(made)).await.unwrap();
+        broker.access.create(&key, crate::protocol::record::Value::User(made)).await.unwrap();
         id
     }
 }

@@ -1,13 +1,14 @@
 //! Deleting a user, and what becomes of the queues and topics that it owns.
 
 use super::Object;
+use super::Objects;
 use crate::base::ids::UserId;
 use crate::base::limits::{QUEUES_PER_USER_MAX, REGISTER_TIME, TOPICS_PER_USER_MAX};
 use crate::base::names::UserName;
 use crate::broker::access::last_admin::administers;
 use crate::broker::access::users::{live, user_key};
 use crate::broker::records::free_draft;
-use crate::broker::{Answer, Broker, Caller, Outcome, Refusal, check_if_match};
+use crate::broker::{Answer, Caller, Outcome, Refusal, check_if_match};
 use crate::protocol::record::{Queue, Record, RecordKey, Topic, User};
 
 /// Counting gives up after this many objects whose homes do not answer.
@@ -24,7 +25,7 @@ pub enum Owned {
     Transfer(UserName),
 }
 
-impl Broker {
+impl Objects {
     /// Deletes a user with its sessions, API keys, subscriptions and (as they name its id) grants.
     ///
     /// # Errors
@@ -37,7 +38,7 @@ impl Broker {
         owned: Owned,
         if_match: Option<&str>,
     ) -> Answer<()> {
-        let (name, record) = self.user_for(by, name, if_match).await?;
+        let (name, record) = self.access.user_for(by, name, if_match).await?;
         let (key, user) = (user_key(&name), record.user().ok_or(Refusal::UserNotFound)?);
         // Objects of the user that this node does not know yet would be left without an owner.
         if !self.registers.hears_within(REGISTER_TIME).await {
@@ -45,10 +46,10 @@ impl Broker {
         }
         let may_begin = |latest: &Record| {
             check_if_match(if_match, latest)?;
-            if by.user == user.id { Ok(()) } else { self.require_admin(by) }
+            if by.user == user.id { Ok(()) } else { self.access.require_admin(by) }
         };
-        may_begin(&*self.find(&key, Refusal::UserNotFound).await?)?;
-        self.require_another_admin(user)?;
+        may_begin(&*self.records.find(&key, Refusal::UserNotFound).await?)?;
+        self.access.require_another_admin(user)?;
         self.decide_deletions_of(user.id).await?;
         if let Owned::Transfer(to) = &owned {
             self.heir(user.id, to).await?;
@@ -61,7 +62,7 @@ impl Broker {
                 let updated_ms = self.clock.wall_ms();
                 Ok(live(latest.generation, User { admin: false, updated_ms, ..now.clone() }))
             };
-            self.retire_user(&key, user.id, demoted).await?;
+            self.access.retire_user(&key, user.id, demoted).await?;
         }
         self.give_up_objects(user.id, &owned).await?;
         // Once its objects are deleted or transferred, the user is deleted whatever has changed since.
@@ -69,11 +70,11 @@ impl Broker {
             true => Ok(free_draft(latest)),
             false => may_begin(latest).map(|()| free_draft(latest)),
         };
-        let (before, freed) = self.retire_user(&key, user.id, freed).await?;
+        let (before, freed) = self.access.retire_user(&key, user.id, freed).await?;
         self.give_up_latecomers(&key, &before, &freed, &owned).await?;
         by.note("delete_user", ("user", name.as_str()), "");
         self.end_subscriptions_by(user.id).await?;
-        self.clear_credentials(user.id).await;
+        self.access.clear_credentials(user.id).await;
         Ok(())
     }
 
@@ -90,7 +91,11 @@ impl Broker {
             && let Err(refusal) = self.give_up_objects(user.id, owned).await
         {
             let unknown = Refusal::NotEnoughReplicas { outcome: Outcome::Unknown };
-            return Err(self.restore_user(key, user, freed).await.map_or(unknown, |()| refusal));
+            return Err(self
+                .access
+                .restore_user(key, user, freed)
+                .await
+                .map_or(unknown, |()| refusal));
         }
         Ok(())
     }
@@ -127,7 +132,7 @@ impl Broker {
             (Queue::owned_by(&self.catalog, user), Topic::owned_by(&self.catalog, user));
         let (mut confirmed, mut silent) = (Ok(()), 0);
         for (key, record) in queues.into_iter().chain(topics) {
-            if let Err(refusal) = self.confirm(&key).await {
+            if let Err(refusal) = self.records.confirm(&key).await {
                 // The homes of another object may answer. There may be thousands, so the attempts are
                 // limited.
                 (confirmed, silent) = (Err(refusal), silent + 1);
@@ -147,7 +152,7 @@ impl Broker {
 
     /// The user that takes over the objects of `from`, if it exists and has room for them.
     async fn heir(&self, from: UserId, to: &UserName) -> Answer<UserId> {
-        let record = self.find(&user_key(to), Refusal::UserNotFound).await?;
+        let record = self.records.find(&user_key(to), Refusal::UserNotFound).await?;
         let heir = record.user().ok_or(Refusal::UserNotFound)?.id;
         if heir == from {
             let message = "the new owner is the user to be deleted";
@@ -185,7 +190,7 @@ impl Broker {
         for (key, _) in T::owned_by(&self.catalog, from) {
             self.transfer::<T>(&key, from, heir).await?;
             // The heir may have been deleted meanwhile, by a request that did not see this object.
-            self.confirm(&user_key(heir_name)).await?;
+            self.records.confirm(&user_key(heir_name)).await?;
             if self.catalog.user_by_id(heir).is_none() {
                 self.transfer::<T>(&key, heir, from).await?;
                 return Err(Refusal::UserNotFound);

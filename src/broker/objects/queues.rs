@@ -1,5 +1,6 @@
 //! Queues: their names, owners and settings.
 
+use super::Objects;
 pub use super::queue_settings::{DEFAULTS, QueueChange};
 use super::{entry, live, named_queue};
 use crate::base::ids::{Generation, SubscriptionId, UserId};
@@ -8,7 +9,7 @@ use crate::base::names::QueueName;
 use crate::base::rules::{Rule, rule_on};
 use crate::broker::access::rights::{queue_name, require_scope};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Broker, Caller, Entry, Page, Refusal, check_if_match};
+use crate::broker::{Answer, Caller, Entry, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, Right, State, Value};
 use crate::replication::replica::stream_cell::Side;
@@ -16,7 +17,7 @@ use crate::security::DataKey;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-impl Broker {
+impl Objects {
     /// Creates a queue owned by the caller; or, if it exists and the caller may manage it, compares the
     /// given settings. Returns whether it was created.
     ///
@@ -87,7 +88,7 @@ impl Broker {
         let mut changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, queue) = live::<Queue>(latest)?;
-            self.require(by, queue, Right::Manage)?;
+            self.access.require(by, queue, Right::Manage)?;
             check_if_match(if_match, latest)?;
             change.check_fixed(&queue.config)?;
             let config = change.over(queue.config.clone());
@@ -100,7 +101,7 @@ impl Broker {
             let next = Queue { config, ..queue.clone() };
             Ok(Step::Write(self.changed(latest, next)))
         };
-        let record = self.alter_with(&key, related.as_slice(), rule).await?;
+        let record = self.records.alter_with(&key, related.as_slice(), rule).await?;
         if changed {
             by.note("update_queue", ("queue", name.as_str()), "");
             self.look_again(record.generation, SubscriptionId::QUEUE).await;

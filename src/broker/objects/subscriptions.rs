@@ -5,6 +5,7 @@
 //! three: its record is sealed, it leaves the set, its record is freed. Any node that finds an unfinished
 //! step completes it.
 
+use super::Objects;
 use super::settings;
 use super::{Object, live, name_of, named_queue};
 use crate::base::ids::{Generation, SubscriptionId, UserId};
@@ -17,9 +18,7 @@ use crate::broker::access::rights::{queue_name, require_scope};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::{Step, free_draft};
 use crate::broker::refusal::CHANGED;
-use crate::broker::{
-    Answer, Broker, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match,
-};
+use crate::broker::{Answer, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{
     Ending, Filter, Kind, Phase, Record, RecordKey, Right, Start, State, Subscription,
@@ -55,7 +54,7 @@ pub(crate) struct Found {
     pub(crate) record: Arc<Record>,
 }
 
-impl Broker {
+impl Objects {
     /// Creates a subscription owned by the caller; or, if it exists and is the caller's, compares the given
     /// settings. Returns whether it was created.
     ///
@@ -91,7 +90,7 @@ impl Broker {
                 }
             }
         };
-        let record = self.alter_with(&key, &related, rule).await?;
+        let record = self.records.alter_with(&key, &related, rule).await?;
         if created {
             self.require_surroundings(&key, &record).await?;
         }
@@ -195,7 +194,7 @@ impl Broker {
             Ok(Step::Write(draft(latest.generation, State::Live, next)))
         };
         let related = named_queue(change.dead_letter.as_deref());
-        let record = self.alter_with(&found.key, related.as_slice(), rule).await?;
+        let record = self.records.alter_with(&found.key, related.as_slice(), rule).await?;
         if changed {
             by.note("update_subscription", ("subscription", &name_of(&found.key)), "");
             let reader = SubscriptionId::of(record.generation);
@@ -224,7 +223,7 @@ impl Broker {
             check_if_match(if_match, latest)?;
             Ok(Step::Write(draft(generation, State::Sealed, subscription.clone())))
         };
-        let sealed = self.alter(&found.key, rule).await?;
+        let sealed = self.records.alter(&found.key, rule).await?;
         self.stop_reading(&found.key, &sealed).await?;
         by.note("delete_subscription", ("subscription", &name_of(&found.key)), "");
         Ok(())
@@ -234,7 +233,7 @@ impl Broker {
     /// present rights of its creator, not on those at its creation.
     #[must_use]
     pub fn suspension(&self, topic: &Topic, subscription: &Subscription) -> Option<&'static str> {
-        if !self.rights_of(subscription.owner, topic).contains(&Right::Subscribe) {
+        if !self.access.rights_of(subscription.owner, topic).contains(&Right::Subscribe) {
             return Some("its creator lacks the right `subscribe` on the topic");
         }
         let target = subscription.deliver_to.as_ref()?;
@@ -244,11 +243,11 @@ impl Broker {
         let Some(queue) = record.queue() else {
             return Some("the queue that it delivers into is being deleted");
         };
-        let may_send = self.rights_of(subscription.owner, queue).contains(&Right::Send);
+        let may_send = self.access.rights_of(subscription.owner, queue).contains(&Right::Send);
         (!may_send).then_some("its creator lacks the right `send` on the queue")
     }
 
-    /// [`Broker::suspension`] for callers that know only the topic's name.
+    /// [`Self::suspension`] for callers that know only the topic's name.
     #[must_use]
     pub fn suspension_in(&self, topic: &str, subscription: &Subscription) -> Option<&'static str> {
         let record = Topic::key(topic).ok().and_then(|key| self.catalog.live(&key))?;
@@ -275,7 +274,7 @@ impl Broker {
     ) -> Answer<Found> {
         let keys = subscription_keys(topic, name)?;
         let judge = || self.known_subscription(&keys).and_then(|it| admit(&it).map(|()| it));
-        self.look_up(&keys, judge).await
+        self.records.look_up(&keys, judge).await
     }
 
     /// A live subscription by this node's copies of its topic's record and its own.
@@ -296,8 +295,8 @@ impl Broker {
     ) -> Answer<()> {
         let taken = Refusal::NameTaken { what: "subscription" };
         let Some(subscription) = latest.subscription() else { return Err(taken) };
-        if !self.may_act_for(by, subscription.owner) {
-            self.require(by, topic, Right::Subscribe)?;
+        if !self.access.may_act_for(by, subscription.owner) {
+            self.access.require(by, topic, Right::Subscribe)?;
             return Err(taken);
         }
         match given.differences(subscription) {
@@ -313,7 +312,7 @@ impl Broker {
         topic: &Topic,
         given: &SubscriptionChange,
     ) -> Answer<Draft> {
-        self.require(by, topic, Right::Subscribe)?;
+        self.access.require(by, topic, Right::Subscribe)?;
         let deliver_to = match &given.deliver_to {
             Some(name) => Some(self.target(by, name)?),
             None => None,
@@ -345,7 +344,7 @@ impl Broker {
     fn target(&self, by: &Caller, name: &str) -> Answer<Target> {
         let record = self.catalog.queue(&queue_name(name)?).ok_or(Refusal::QueueNotFound)?;
         let queue = record.queue().ok_or(Refusal::QueueNotFound)?;
-        self.require(by, queue, Right::Send)?;
+        self.access.require(by, queue, Right::Send)?;
         if queue.ending != Ending::No {
             return Err(Refusal::Draining);
         }
@@ -369,7 +368,7 @@ impl Broker {
     fn require_seen(&self, by: &Caller, found: &Found) -> Answer<()> {
         let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
         let topic = found.topic.topic().ok_or(Refusal::TopicNotFound)?;
-        if self.may_act_for(by, topic.owner) && require_scope(by, Right::Manage).is_ok() {
+        if self.access.may_act_for(by, topic.owner) && require_scope(by, Right::Manage).is_ok() {
             return Ok(());
         }
         self.require_creator_of(by, subscription)
@@ -386,7 +385,7 @@ impl Broker {
         subscription: &Subscription,
     ) -> Answer<()> {
         require_scope(by, Right::Subscribe)?;
-        if self.may_act_for(by, subscription.owner) {
+        if self.access.may_act_for(by, subscription.owner) {
             return Ok(());
         }
         Err(Refusal::NotOwner { what: "subscription" })

@@ -1,5 +1,6 @@
 //! Topics: their names, owners and settings.
 
+use super::Objects;
 use super::settings::{self, Setting, numbers};
 use super::{Object, entry, live};
 use crate::base::ids::Generation;
@@ -9,7 +10,7 @@ use crate::base::limits::{
 };
 use crate::broker::access::rights::require_scope;
 use crate::broker::records::Step;
-use crate::broker::{Answer, Broker, Caller, Entry, Messages, Page, Refusal, check_if_match};
+use crate::broker::{Answer, Caller, Entry, Messages, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{Ending, Record, Right, State, Topic, TopicConfig, Value};
 use crate::security::DataKey;
@@ -40,7 +41,7 @@ pub const DEFAULTS: TopicConfig = TopicConfig {
     max_bytes: 0,
 };
 
-impl Broker {
+impl Objects {
     /// Creates a topic owned by the caller; or, if it exists and the caller may manage it, compares the
     /// given settings. Returns whether it was created.
     ///
@@ -101,7 +102,7 @@ impl Broker {
         let mut changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, topic) = live::<Topic>(latest)?;
-            self.require(by, topic, Right::Manage)?;
+            self.access.require(by, topic, Right::Manage)?;
             check_if_match(if_match, latest)?;
             if change.replicas.is_some_and(|wanted| wanted != topic.config.replicas) {
                 let message = "the number of replicas is fixed once the topic exists";
@@ -114,7 +115,7 @@ impl Broker {
             }
             Ok(Step::Write(self.changed(latest, Topic { config, ..topic.clone() })))
         };
-        let record = self.alter(&key, rule).await?;
+        let record = self.records.alter(&key, rule).await?;
         if changed {
             by.note("update_topic", ("topic", name), "");
         }

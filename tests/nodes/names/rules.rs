@@ -22,18 +22,21 @@ async fn f8_a_name_made_anew_is_newer_than_all_that_it_was() {
     let by = cluster.with(0, &token).await.unwrap();
     let mut last = 0;
     for at in 0..3 {
-        let made = cluster.broker(at).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+        let made =
+            cluster.broker(at).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
         assert!(made.0, "it is new");
         let record = made.1.record;
         assert!(record.version > last, "it has version {}, and had {last}", record.version);
         // Its deletion takes two more versions: sealed, and free.
         last = record.version + 2;
         for other in 0..3 {
-            let has_it =
-                async |broker: &Broker| broker.get_queue(&by, "q").await.unwrap().record == record;
+            let has_it = async |broker: &Broker| {
+                broker.objects.get_queue(&by, "q").await.unwrap().record == record
+            };
             cluster.eventually(other, has_it).await;
         }
-        let deleted = cluster.broker(at).delete_queue(&by, "q", Messages::Discard, None).await;
+        let deleted =
+            cluster.broker(at).objects.delete_queue(&by, "q", Messages::Discard, None).await;
         assert_eq!(deleted, Ok(Deleted::Gone));
     }
 }
@@ -46,7 +49,7 @@ async fn f28_that_the_homes_know_nothing_of_a_queue_does_not_end_it() {
     cluster.register(0, "ana").await;
     let token = cluster.token(0, "ana").await;
     let by = cluster.with(0, &token).await.unwrap();
-    cluster.broker(0).put_queue(&by, "precious", QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, "precious", QueueChange::default()).await.unwrap();
     cluster.send(0, &token, "precious").await.unwrap();
     for at in 0..3 {
         let store = cluster.node(at).replication().coordinator.replica().store();
@@ -71,13 +74,14 @@ async fn f28_that_the_homes_know_nothing_of_a_queue_does_not_end_it() {
 async fn f21_a_password_that_a_node_remembers_dies_with_its_version() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
-    let basic = async |password| cluster.broker(0).authenticate_basic("ana", password, HERE).await;
+    let basic =
+        async |password| cluster.broker(0).access.authenticate_basic("ana", password, HERE).await;
     basic(PASSWORD).await.unwrap();
     let by = cluster.with(1, &cluster.token(1, "ana").await).await.unwrap();
     let password = Some("another horse battery".to_owned());
     let current_password = Some(PASSWORD.to_owned());
     let patch = UserPatch { password, current_password, ..UserPatch::default() };
-    cluster.broker(1).update_user(&by, "ana", patch, None).await.unwrap();
+    cluster.broker(1).access.update_user(&by, "ana", patch, None).await.unwrap();
     assert_eq!(basic(PASSWORD).await.err(), Some(Refusal::BadCredentials));
     basic("another horse battery").await.unwrap();
 }
@@ -89,19 +93,22 @@ async fn r39_h48_what_a_node_kept_of_a_deleted_queue_is_not_in_the_new_one() {
     cluster.register(0, "ana").await;
     let token = cluster.token(0, "ana").await;
     let by = cluster.with(0, &token).await.unwrap();
-    let old = cluster.broker(0).put_queue(&by, "q", QueueChange::default()).await.unwrap().1;
+    let old =
+        cluster.broker(0).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap().1;
     // Sent through the node that will be away, so that it has the message for certain.
     cluster.send(2, &token, "q").await.unwrap();
     cluster.stop_node(2).await;
-    let deleted = cluster.broker(0).delete_queue(&by, "q", Messages::Discard, None).await;
+    let deleted = cluster.broker(0).objects.delete_queue(&by, "q", Messages::Discard, None).await;
     assert_eq!(deleted, Ok(Deleted::Gone));
-    let new = cluster.broker(1).put_queue(&by, "q", QueueChange::default()).await.unwrap().1;
+    let new =
+        cluster.broker(1).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap().1;
     // All data is stored under the generation.
     assert_ne!(new.record.generation, old.record.generation);
     cluster.start_node(2).await;
     let by = cluster.with(2, &token).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
-    let got = cluster.broker(2).receive(&by, Source::Queue("q"), request, || {}).await.unwrap();
+    let got =
+        cluster.broker(2).messages.receive(&by, Source::Queue("q"), request, || {}).await.unwrap();
     assert!(got.is_empty(), "{}", text(&got[0].content.body));
 }
 
@@ -115,24 +122,25 @@ async fn r43_h52_grants_given_and_taken_through_all_nodes_at_once_all_count() {
         cluster.register(0, name).await;
     }
     let by = cluster.with(0, &cluster.token(0, "ana").await).await.unwrap();
-    cluster.broker(0).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     let (taken, given) = names.split_at(3);
     for name in taken {
-        cluster.broker(0).put_grant(&by, "q", name, [Right::Send]).await.unwrap();
+        cluster.broker(0).objects.put_grant(&by, "q", name, [Right::Send]).await.unwrap();
     }
     let changes = names.iter().enumerate().map(|(n, name)| {
         let (broker, by, is_taken) = (cluster.broker(n % 3), &by, n < taken.len());
         async move {
             match is_taken {
-                true => broker.delete_grant(by, "q", name).await,
-                false => broker.put_grant(by, "q", name, [Right::Send]).await.map(drop),
+                true => broker.objects.delete_grant(by, "q", name).await,
+                false => broker.objects.put_grant(by, "q", name, [Right::Send]).await.map(drop),
             }
         }
     });
     let changed: Result<Vec<()>, Refusal> = join_all(changes).await.into_iter().collect();
     changed.unwrap();
     for at in 0..3 {
-        let grants = cluster.broker(at).list_grants(&by, "q", None, 100).await.unwrap().items;
+        let grants =
+            cluster.broker(at).objects.list_grants(&by, "q", None, 100).await.unwrap().items;
         let has: BTreeSet<&str> = grants.iter().map(|it| it.grantee_name.as_str()).collect();
         assert_eq!(has, given.iter().map(String::as_str).collect(), "node {at}");
     }
@@ -145,15 +153,15 @@ async fn r45_h54_who_logs_out_elsewhere_gets_nothing_by_an_earlier_wait() {
     cluster.register(0, "ana").await;
     let (token, other) = (cluster.token(0, "ana").await, cluster.token(1, "ana").await);
     let by = cluster.with(2, &token).await.unwrap();
-    cluster.broker(2).put_queue(&by, "q", QueueChange::default()).await.unwrap();
+    cluster.broker(2).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     let waits = Notify::new();
     let request = ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
     let source = Source::Queue("q");
-    let receive = cluster.broker(2).receive(&by, source, request, || waits.notify_one());
+    let receive = cluster.broker(2).messages.receive(&by, source, request, || waits.notify_one());
     let log_out = async {
         waits.notified().await;
         let here = cluster.with(0, &token).await.unwrap();
-        cluster.broker(0).log_out_current(&here).await.unwrap();
+        cluster.broker(0).access.log_out_current(&here).await.unwrap();
         cluster.send(1, &other, "q").await.unwrap();
     };
     let (received, ()) = tokio::join!(receive, log_out);
@@ -176,11 +184,12 @@ async fn two_administrators_who_remove_each_other_through_two_nodes_leave_one() 
         let by = [ana.await.unwrap(), eva.await.unwrap()];
         // The administrator that is left gives the right back to the other one.
         let is_left = async |broker: &Broker| {
-            broker.get_user(&by[left], "me").await.is_ok_and(|user| user.value.admin)
+            broker.access.get_user(&by[left], "me").await.is_ok_and(|user| user.value.admin)
         };
         cluster.eventually(left, is_left).await;
         cluster
             .broker(left)
+            .access
             .update_user(&by[left], names[1 - left], admin(true), None)
             .await
             .unwrap();
@@ -189,13 +198,13 @@ async fn two_administrators_who_remove_each_other_through_two_nodes_leave_one() 
         }
         let (one, other) = if round < 9 {
             let demote = |at: usize| {
-                cluster.broker(at).update_user(&by[at], names[1 - at], admin(false), None)
+                cluster.broker(at).access.update_user(&by[at], names[1 - at], admin(false), None)
             };
             let (one, other) = tokio::join!(demote(0), demote(1));
             (one.map(drop), other.map(drop))
         } else {
             let delete = |at: usize| {
-                cluster.broker(at).delete_user(&by[at], names[1 - at], Owned::Refuse, None)
+                cluster.broker(at).objects.delete_user(&by[at], names[1 - at], Owned::Refuse, None)
             };
             tokio::join!(delete(0), delete(1))
         };
@@ -219,11 +228,11 @@ async fn a_node_that_was_away_deletes_nobody_before_it_knows_what_they_own() {
     cluster.stop_node(2).await;
     for n in 0..60 {
         let queue = format!("q{n}");
-        cluster.broker(0).put_queue(&by, &queue, QueueChange::default()).await.unwrap();
+        cluster.broker(0).objects.put_queue(&by, &queue, QueueChange::default()).await.unwrap();
     }
     let eva = cluster.with(0, &token).await.unwrap();
-    cluster.broker(0).put_queue(&eva, jobs, QueueChange::default()).await.unwrap();
+    cluster.broker(0).objects.put_queue(&eva, jobs, QueueChange::default()).await.unwrap();
     cluster.start_node(2).await;
-    let deleted = cluster.broker(2).delete_user(&eva, "me", Owned::Refuse, None).await;
+    let deleted = cluster.broker(2).objects.delete_user(&eva, "me", Owned::Refuse, None).await;
     assert_eq!(deleted, Err(Refusal::StillOwns { count: 1 }));
 }

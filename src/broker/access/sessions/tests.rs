@@ -1,12 +1,13 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::base::clock::Clock as _;
+use crate::broker::Broker;
 use crate::broker::UserPatch;
 use crate::broker::testing::*;
 use futures_util::{pin_mut, poll};
 
 async fn fail(broker: &Broker, name: &str, address: IpAddr) -> Refusal {
-    broker.log_in(name, "a wrong guess", 600, address).await.err().unwrap()
+    broker.access.log_in(name, "a wrong guess", 600, address).await.err().unwrap()
 }
 
 fn new_password(password: &str) -> UserPatch {
@@ -17,21 +18,21 @@ fn new_password(password: &str) -> UserPatch {
 async fn a_session_is_its_user_until_it_ends() {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
-    let new = broker.log_in("ana", PASSWORD, 600, HERE).await.unwrap();
+    let new = broker.access.log_in("ana", PASSWORD, 600, HERE).await.unwrap();
     assert!(new.token.as_str().starts_with("tts_"));
     assert_eq!((new.user_name.as_str(), new.session.address.as_str()), ("ana", "192.0.2.1"));
     assert_eq!(new.session.expires_ms, clock.wall_ms() + 600_000);
-    let caller = broker.authenticate_bearer(new.token.as_str(), HERE).await.unwrap();
+    let caller = broker.access.authenticate_bearer(new.token.as_str(), HERE).await.unwrap();
     assert_eq!((caller.user, caller.admin), (ana.user, true));
     assert!(matches!(&caller.credential, Credential::Session { id, .. } if *id == new.session.id));
     clock.advance_ms(599_999);
-    assert!(broker.authenticate_bearer(new.token.as_str(), HERE).await.is_ok());
-    assert!(broker.is_current(&caller));
+    assert!(broker.access.authenticate_bearer(new.token.as_str(), HERE).await.is_ok());
+    assert!(broker.access.is_current(&caller));
     clock.advance_ms(1);
-    assert!(!broker.is_current(&caller));
-    let refused = async |token: &str| broker.authenticate_bearer(token, HERE).await.err();
+    assert!(!broker.access.is_current(&caller));
+    let refused = async |token: &str| broker.access.authenticate_bearer(token, HERE).await.err();
     assert_eq!(refused(new.token.as_str()).await, Some(Refusal::Unauthenticated));
-    let (unknown, _) = broker.keys.mint_token(TokenKind::Session, &*broker.rng);
+    let (unknown, _) = broker.access.keys.mint_token(TokenKind::Session, &*broker.access.rng);
     for token in ["", "tts_", "nonsense", unknown.as_str()] {
         assert_eq!(refused(token).await, Some(Refusal::Unauthenticated));
     }
@@ -42,11 +43,11 @@ async fn a_session_lives_a_minute_to_30_days() {
     let broker = broker();
     user(&broker, "ana").await;
     for bad in [59, 0, -1, 2_592_001, i32::MAX] {
-        let refused = broker.log_in("ana", PASSWORD, bad, HERE).await.err().unwrap();
+        let refused = broker.access.log_in("ana", PASSWORD, bad, HERE).await.err().unwrap();
         assert_eq!(fault(&refused), "ttl_seconds");
     }
     for good in [60, 2_592_000] {
-        broker.log_in("ana", PASSWORD, good, HERE).await.unwrap();
+        broker.access.log_in("ana", PASSWORD, good, HERE).await.unwrap();
     }
 }
 
@@ -56,17 +57,17 @@ async fn every_refused_login_costs_one_scrypt_and_says_the_same() {
     let root = user(&broker, "root").await;
     user(&broker, "off").await;
     let off = UserPatch { disabled: Some(true), ..UserPatch::default() };
-    broker.update_user(&root, "off", off, None).await.unwrap();
+    broker.access.update_user(&root, "off", off, None).await.unwrap();
     for (name, password) in
         [("root", "a wrong guess"), ("nobody", PASSWORD), ("off", PASSWORD), ("no name", PASSWORD)]
     {
-        let before = broker.passwords.hashes();
-        let refused = broker.log_in(name, password, 600, HERE).await.err();
+        let before = broker.access.passwords.hashes();
+        let refused = broker.access.log_in(name, password, 600, HERE).await.err();
         assert_eq!(refused, Some(Refusal::BadCredentials), "{name}");
-        assert_eq!(broker.passwords.hashes(), before + 1, "{name}");
-        let refused = broker.authenticate_basic(name, password, HERE).await.err();
+        assert_eq!(broker.access.passwords.hashes(), before + 1, "{name}");
+        let refused = broker.access.authenticate_basic(name, password, HERE).await.err();
         assert_eq!(refused, Some(Refusal::BadCredentials), "{name}");
-        assert_eq!(broker.passwords.hashes(), before + 2, "{name}");
+        assert_eq!(broker.access.passwords.hashes(), before + 2, "{name}");
     }
 }
 
@@ -79,16 +80,16 @@ async fn a_name_fails_10_times_a_minute_known_or_not() {
             let refused = if n % 2 == 0 {
                 fail(&broker, name, HERE).await
             } else {
-                broker.authenticate_basic(name, "a wrong guess", THERE).await.unwrap_err()
+                broker.access.authenticate_basic(name, "a wrong guess", THERE).await.unwrap_err()
             };
             assert_eq!(refused, Refusal::BadCredentials);
         }
-        let before = broker.passwords.hashes();
-        let refused = broker.log_in(name, PASSWORD, 600, HERE).await.err();
+        let before = broker.access.passwords.hashes();
+        let refused = broker.access.log_in(name, PASSWORD, 600, HERE).await.err();
         assert_eq!(refused, Some(Refusal::RateLimited { retry_after_seconds: 60 }));
-        let refused = broker.authenticate_basic(name, PASSWORD, THERE).await.err();
+        let refused = broker.access.authenticate_basic(name, PASSWORD, THERE).await.err();
         assert_eq!(refused, Some(Refusal::RateLimited { retry_after_seconds: 60 }));
-        assert_eq!(broker.passwords.hashes(), before);
+        assert_eq!(broker.access.passwords.hashes(), before);
     }
     clock.advance_ms(60_000);
     log_in(&broker, "ana").await;
@@ -107,15 +108,15 @@ async fn logins_that_succeed_are_no_failures() {
 async fn an_address_logs_in_300_times_a_minute() {
     let broker = broker();
     user(&broker, "ana").await;
-    broker.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+    broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
     for n in 1..300 {
         assert_eq!(fail(&broker, &format!("u{n}"), HERE).await, Refusal::BadCredentials);
     }
     assert!(matches!(fail(&broker, "ana", HERE).await, Refusal::RateLimited { .. }));
     // The limit holds for cached passwords, too: otherwise the cache would answer guesses without limit.
-    let refused = broker.authenticate_basic("ana", PASSWORD, HERE).await;
+    let refused = broker.access.authenticate_basic("ana", PASSWORD, HERE).await;
     assert!(matches!(refused, Err(Refusal::RateLimited { .. })));
-    broker.authenticate_basic("ana", PASSWORD, THERE).await.unwrap();
+    broker.access.authenticate_basic("ana", PASSWORD, THERE).await.unwrap();
 }
 
 #[tokio::test]
@@ -123,27 +124,27 @@ async fn f21_basic_remembers_and_asks_the_user_as_it_is_now() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
-    let before = broker.passwords.hashes();
+    let before = broker.access.passwords.hashes();
     for _ in 0..500 {
-        let caller = broker.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+        let caller = broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
         assert!(matches!(caller.credential, Credential::Password { .. }));
     }
-    assert_eq!(broker.passwords.hashes(), before + 1);
-    let basic = |password| broker.authenticate_basic("ana", password, HERE);
+    assert_eq!(broker.access.passwords.hashes(), before + 1);
+    let basic = |password| broker.access.authenticate_basic("ana", password, HERE);
     let refused = Some(Refusal::BadCredentials);
     assert_eq!(basic("a wrong guess").await.err(), refused);
     let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
-    broker.update_user(&root, "ana", disabled(true), None).await.unwrap();
+    broker.access.update_user(&root, "ana", disabled(true), None).await.unwrap();
     assert_eq!(basic(PASSWORD).await.err(), refused);
-    broker.update_user(&root, "ana", disabled(false), None).await.unwrap();
+    broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
     let made_admin = UserPatch { admin: Some(true), ..UserPatch::default() };
-    broker.update_user(&root, "ana", made_admin, None).await.unwrap();
+    broker.access.update_user(&root, "ana", made_admin, None).await.unwrap();
     assert!(basic(PASSWORD).await.unwrap().admin);
-    broker.update_user(&root, "ana", new_password("another one"), None).await.unwrap();
+    broker.access.update_user(&root, "ana", new_password("another one"), None).await.unwrap();
     assert_eq!(basic(PASSWORD).await.err(), refused);
-    broker.delete_user(&root, "ana", crate::broker::Owned::Refuse, None).await.unwrap();
+    broker.objects.delete_user(&root, "ana", crate::broker::Owned::Refuse, None).await.unwrap();
     assert_eq!(basic("another one").await.err(), refused);
-    let again = broker.register(None, HERE, "ana", "a fourth one").await.unwrap();
+    let again = broker.access.register(None, HERE, "ana", "a fourth one").await.unwrap();
     assert_eq!(again.value.password_version, 1);
     assert_eq!(basic(PASSWORD).await.err(), refused);
 }
@@ -152,13 +153,13 @@ async fn f21_basic_remembers_and_asks_the_user_as_it_is_now() {
 async fn f21_what_is_remembered_at_one_address_is_not_at_another() {
     let broker = broker();
     user(&broker, "ana").await;
-    broker.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+    broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
     for _ in 0..10 {
         fail(&broker, "ana", THERE).await;
     }
     // The client's requests go on; from another address even the right password is refused.
-    broker.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
-    let refused = broker.authenticate_basic("ana", PASSWORD, THERE).await;
+    broker.access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
+    let refused = broker.access.authenticate_basic("ana", PASSWORD, THERE).await;
     assert!(matches!(refused, Err(Refusal::RateLimited { .. })));
 }
 
@@ -172,7 +173,7 @@ async fn a_login_that_crosses_a_new_password_does_not_outlive_it() {
     loop {
         let old = if round == 0 { PASSWORD.to_owned() } else { format!("password {round}") };
         let new = format!("password {}", round + 1);
-        let login = broker.log_in("ana", &old, 600, HERE);
+        let login = broker.access.log_in("ana", &old, 600, HERE);
         pin_mut!(login);
         let mut finished = None;
         for _ in 0..round {
@@ -183,18 +184,18 @@ async fn a_login_that_crosses_a_new_password_does_not_outlive_it() {
             tokio::task::yield_now().await;
         }
         let over = finished.is_some();
-        broker.update_user(&root, "ana", new_password(&new), None).await.unwrap();
+        broker.access.update_user(&root, "ana", new_password(&new), None).await.unwrap();
         let answer = match finished {
             Some(done) => done,
             None => login.await,
         };
         if let Ok(new) = answer {
             assert!(
-                broker.authenticate_bearer(new.token.as_str(), HERE).await.is_err(),
+                broker.access.authenticate_bearer(new.token.as_str(), HERE).await.is_err(),
                 "round {round}"
             );
         }
-        assert!(broker.catalog.sessions_of(ana.user).is_empty(), "round {round}");
+        assert!(broker.records.catalog.sessions_of(ana.user).is_empty(), "round {round}");
         if over || round > 200 {
             break;
         }
@@ -209,16 +210,17 @@ async fn above_100_sessions_the_oldest_end() {
     let ana = user(&broker, "ana").await;
     let mut tokens = Vec::new();
     for _ in 0..SESSIONS_PER_USER_MAX + 2 {
-        tokens.push(broker.log_in("ana", PASSWORD, 600, HERE).await.unwrap().token);
+        tokens.push(broker.access.log_in("ana", PASSWORD, 600, HERE).await.unwrap().token);
         clock.advance_ms(10);
     }
     // The login itself ended no session: the worker does that.
-    assert_eq!(broker.end_surplus().await, Ok(2));
+    assert_eq!(broker.access.end_surplus().await, Ok(2));
     let lives =
-        async |token: &Token| broker.authenticate_bearer(token.as_str(), HERE).await.is_ok();
-    assert_eq!(tokens.iter().map(lives).filter(|lives| *lives).count(), SESSIONS_PER_USER_MAX);
+        async |token: &Token| broker.access.authenticate_bearer(token.as_str(), HERE).await.is_ok();
+    let living = futures_util::future::join_all(tokens.iter().map(&lives)).await;
+    assert_eq!(living.into_iter().filter(|lives| *lives).count(), SESSIONS_PER_USER_MAX);
     assert!(!lives(&tokens[0]).await && !lives(&tokens[1]).await && lives(&tokens[2]).await);
-    assert_eq!(broker.catalog.sessions_of(ana.user).len(), SESSIONS_PER_USER_MAX);
+    assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), SESSIONS_PER_USER_MAX);
 }
 
 #[tokio::test]
@@ -228,20 +230,20 @@ async fn sessions_are_listed_to_their_owner_alone() {
     user(&broker, "ana").await;
     let mut ids = Vec::new();
     for n in 0..5 {
-        ids.push(broker.log_in("ana", PASSWORD, 60 + n, HERE).await.unwrap().session.id);
+        ids.push(broker.access.log_in("ana", PASSWORD, 60 + n, HERE).await.unwrap().session.id);
         clock.advance_ms(1);
     }
     let ana = log_in(&broker, "ana").await;
     let list = async |cursor: Option<String>, limit| {
-        let page = broker.list_sessions(&ana, cursor.as_deref(), limit).await.unwrap();
+        let page = broker.access.list_sessions(&ana, cursor.as_deref(), limit).await.unwrap();
         (page.items.iter().map(|it| it.id).collect::<Vec<_>>(), page.next)
     };
     let (first, next) = list(None, 4).await;
     assert_eq!(first, ids[..4]);
     let (rest, end) = list(next.clone(), 4).await;
     assert_eq!((rest[0], rest.len(), end), (ids[4], 2, None));
-    assert!(broker.list_sessions(&root, None, 100).await.unwrap().items.is_empty());
-    let foreign = broker.list_sessions(&root, next.as_deref(), 4).await.unwrap_err();
+    assert!(broker.access.list_sessions(&root, None, 100).await.unwrap().items.is_empty());
+    let foreign = broker.access.list_sessions(&root, next.as_deref(), 4).await.unwrap_err();
     assert_eq!(fault(&foreign), "query.cursor");
     clock.advance_ms(60_000);
     assert_eq!(list(None, 100).await.0.len(), 5);
@@ -260,18 +262,18 @@ async fn who_may_end_a_session() {
         _ => unreachable!(),
     };
     let missing = Err(Refusal::SessionNotFound);
-    assert_eq!(broker.delete_session(&eva, &id(&one)).await, missing);
-    assert_eq!(broker.delete_session(&eva, "nonsense").await, missing);
-    broker.delete_session(&two, &id(&one)).await.unwrap();
-    assert!(!broker.is_current(&one));
-    assert_eq!(broker.delete_session(&two, &id(&one)).await, missing);
-    broker.delete_session(&root, &id(&two)).await.unwrap();
-    assert!(!broker.is_current(&two));
-    broker.log_out_current(&eva).await.unwrap();
-    assert!(!broker.is_current(&eva));
+    assert_eq!(broker.access.delete_session(&eva, &id(&one)).await, missing);
+    assert_eq!(broker.access.delete_session(&eva, "nonsense").await, missing);
+    broker.access.delete_session(&two, &id(&one)).await.unwrap();
+    assert!(!broker.access.is_current(&one));
+    assert_eq!(broker.access.delete_session(&two, &id(&one)).await, missing);
+    broker.access.delete_session(&root, &id(&two)).await.unwrap();
+    assert!(!broker.access.is_current(&two));
+    broker.access.log_out_current(&eva).await.unwrap();
+    assert!(!broker.access.is_current(&eva));
     // Logging out twice succeeds, as two requests at once may.
-    broker.log_out_current(&eva).await.unwrap();
-    assert_eq!(broker.log_out_current(&root).await, missing);
+    broker.access.log_out_current(&eva).await.unwrap();
+    assert_eq!(broker.access.log_out_current(&root).await, missing);
 }
 
 #[tokio::test]
@@ -281,21 +283,21 @@ async fn what_expired_is_swept_in_batches() {
     for _ in 0..3 {
         log_in(&broker, "ana").await;
     }
-    let session = broker.log_in("ana", PASSWORD, 100_000, HERE).await.unwrap();
+    let session = broker.access.log_in("ana", PASSWORD, 100_000, HERE).await.unwrap();
     clock.advance_ms(600_000);
-    assert_eq!(broker.sweep().await, Ok(0), "this clock may be wrong");
+    assert_eq!(broker.access.sweep().await, Ok(0), "this clock may be wrong");
     clock.advance_ms(limits::SWEEP_LATE_MS);
-    assert_eq!(broker.sweep().await, Ok(3));
-    assert_eq!(broker.sweep().await, Ok(0));
-    assert!(broker.authenticate_bearer(session.token.as_str(), HERE).await.is_ok());
-    assert_eq!(broker.catalog.sessions_of(ana.user).len(), 1);
+    assert_eq!(broker.access.sweep().await, Ok(3));
+    assert_eq!(broker.access.sweep().await, Ok(0));
+    assert!(broker.access.authenticate_bearer(session.token.as_str(), HERE).await.is_ok());
+    assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), 1);
     for n in 0..501u32 {
         let value = Value::Session(Session { expires_ms: 5, ..session.session.clone() });
         let key = RecordKey::new(Kind::Session, n.to_be_bytes());
-        broker.create(&key, value).await.unwrap();
+        broker.access.create(&key, value).await.unwrap();
     }
-    assert_eq!(broker.sweep().await, Ok(500));
-    assert_eq!(broker.sweep().await, Ok(1));
+    assert_eq!(broker.access.sweep().await, Ok(500));
+    assert_eq!(broker.access.sweep().await, Ok(1));
 }
 
 #[tokio::test]
@@ -303,23 +305,24 @@ async fn a_bound_session_is_good_from_its_address_alone() {
     let broker = broker();
     user(&broker, "ana").await;
     let bound = SessionTerms { ttl_seconds: 600, bound: true };
-    let token = broker.log_in("ana", PASSWORD, bound, HERE).await.unwrap().token;
-    let from = async |address| broker.authenticate_bearer(token.as_str(), address).await.err();
+    let token = broker.access.log_in("ana", PASSWORD, bound, HERE).await.unwrap().token;
+    let from =
+        async |address| broker.access.authenticate_bearer(token.as_str(), address).await.err();
     assert_eq!(from(HERE).await, None);
     assert_eq!(from(THERE).await, Some(Refusal::Unauthenticated));
     let mapped: std::net::Ipv4Addr = HERE.to_string().parse().unwrap();
     assert_eq!(from(mapped.to_ipv6_mapped().into()).await, None);
-    let free = broker.log_in("ana", PASSWORD, 600, HERE).await.unwrap().token;
-    assert!(broker.authenticate_bearer(free.as_str(), THERE).await.is_ok());
+    let free = broker.access.log_in("ana", PASSWORD, 600, HERE).await.unwrap().token;
+    assert!(broker.access.authenticate_bearer(free.as_str(), THERE).await.is_ok());
 }
 
 /// Drives an update until its user's record has changed, and then drops it, as a crash would: no
 /// record of a session is cleared away.
 async fn crash_after_the_change(broker: &Broker, by: &Caller, name: &str, patch: UserPatch) {
     let user = UserName::parse(name).unwrap();
-    let epoch = || broker.catalog.user(&user).unwrap().user().unwrap().sessions_epoch;
+    let epoch = || broker.records.catalog.user(&user).unwrap().user().unwrap().sessions_epoch;
     let before = epoch();
-    let update = broker.update_user(by, name, patch, None);
+    let update = broker.access.update_user(by, name, patch, None);
     pin_mut!(update);
     while epoch() == before {
         assert!(poll!(&mut update).is_pending(), "it ended before it was seen half done");
@@ -340,20 +343,20 @@ async fn a_crash_right_after_the_change_leaves_no_ended_session() {
     };
     let (own, other) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
     crash_after_the_change(&broker, &own, "ana", by_self).await;
-    assert_eq!(broker.catalog.sessions_of(ana.user).len(), 2, "nothing was cleared");
-    assert!(broker.is_current(&own));
-    assert!(!broker.is_current(&other));
-    let listed = broker.list_sessions(&ana, None, 100).await.unwrap().items;
+    assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), 2, "nothing was cleared");
+    assert!(broker.access.is_current(&own));
+    assert!(!broker.access.is_current(&other));
+    let listed = broker.access.list_sessions(&ana, None, 100).await.unwrap().items;
     assert_eq!(listed.len(), 1);
-    let again = broker.log_in("ana", "password two", 600, HERE).await.unwrap();
-    assert!(broker.authenticate_bearer(again.token.as_str(), HERE).await.is_ok());
+    let again = broker.access.log_in("ana", "password two", 600, HERE).await.unwrap();
+    assert!(broker.access.authenticate_bearer(again.token.as_str(), HERE).await.is_ok());
     crash_after_the_change(&broker, &root, "ana", new_password("password three")).await;
-    assert!(!broker.is_current(&own));
-    assert!(broker.authenticate_bearer(again.token.as_str(), HERE).await.is_err());
-    let third = broker.log_in("ana", "password three", 600, HERE).await.unwrap();
+    assert!(!broker.access.is_current(&own));
+    assert!(broker.access.authenticate_bearer(again.token.as_str(), HERE).await.is_err());
+    let third = broker.access.log_in("ana", "password three", 600, HERE).await.unwrap();
     crash_after_the_change(&broker, &root, "ana", disabled(true)).await;
-    broker.update_user(&root, "ana", disabled(false), None).await.unwrap();
-    assert!(broker.authenticate_bearer(third.token.as_str(), HERE).await.is_err());
+    broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
+    assert!(broker.access.authenticate_bearer(third.token.as_str(), HERE).await.is_err());
 }
 
 #[tokio::test]
@@ -364,14 +367,14 @@ async fn a_session_that_was_ended_does_not_spare_itself() {
     let own = log_in(&broker, "ana").await;
     let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
     crash_after_the_change(&broker, &root, "ana", disabled(true)).await;
-    broker.update_user(&root, "ana", disabled(false), None).await.unwrap();
+    broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
     let by_self = UserPatch {
         password: Some("password two".into()),
         current_password: Some(PASSWORD.into()),
         ..UserPatch::default()
     };
-    broker.update_user(&own, "ana", by_self, None).await.unwrap();
-    assert!(!broker.is_current(&own));
+    broker.access.update_user(&own, "ana", by_self, None).await.unwrap();
+    assert!(!broker.access.is_current(&own));
 }
 
 #[test]

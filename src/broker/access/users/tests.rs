@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::broker::testing::*;
-use crate::broker::{BrokerSettings, QueueChange, etag};
+use crate::broker::{Broker, BrokerSettings, Owned, QueueChange, etag};
 use futures_util::future::join_all;
 
 fn password(new: &str, current: Option<&str>) -> UserPatch {
@@ -21,7 +21,7 @@ fn disabled(yes: bool) -> UserPatch {
 }
 
 async fn update(broker: &Broker, by: &Caller, name: &str, patch: UserPatch) -> Answer<Entry<User>> {
-    broker.update_user(by, name, patch, None).await
+    broker.access.update_user(by, name, patch, None).await
 }
 
 const FORBIDDEN: Refusal = Refusal::Forbidden { needs: "admin" };
@@ -32,8 +32,8 @@ async fn the_first_user_administers_and_the_second_does_not() {
     let broker = broker();
     assert!(user(&broker, "root").await.admin);
     assert!(!user(&broker, "ana").await.admin);
-    let first = broker.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new())).unwrap();
-    let root = broker.catalog.user(&UserName::parse("root").unwrap()).unwrap();
+    let first = broker.records.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new())).unwrap();
+    let root = broker.records.catalog.user(&UserName::parse("root").unwrap()).unwrap();
     assert_eq!(first.value, Value::FirstAdmin(root.user().unwrap().id));
 }
 
@@ -45,7 +45,7 @@ async fn of_users_who_come_first_at_once_one_administers() {
         async move { user(broker, &format!("u{n}")).await }
     }))
     .await;
-    assert_eq!(broker.catalog.count_admins(), 1);
+    assert_eq!(broker.records.catalog.count_admins(), 1);
     // A response shows the user as it was then: at most one of them shows an administrator.
     assert!(made.iter().filter(|caller| caller.admin).count() <= 1);
 }
@@ -54,13 +54,13 @@ async fn of_users_who_come_first_at_once_one_administers() {
 async fn a_crown_that_a_crash_left_unfinished_is_finished() {
     let broker = broker();
     let name = UserName::parse("ana").unwrap();
-    broker.create_user(&name, PASSWORD, false).await.unwrap();
-    let ana = broker.catalog.user(&name).unwrap().user().unwrap().id;
+    broker.access.create_user(&name, PASSWORD, false).await.unwrap();
+    let ana = broker.records.catalog.user(&name).unwrap().user().unwrap().id;
     let key = RecordKey::new(Kind::FirstAdmin, Vec::new());
-    broker.create(&key, Value::FirstAdmin(ana)).await.unwrap();
-    *broker.uncrowned_ms.lock().unwrap() = Some(0);
+    broker.access.create(&key, Value::FirstAdmin(ana)).await.unwrap();
+    *broker.access.no_admin_since_ms.lock().unwrap() = Some(0);
     assert!(!user(&broker, "eva").await.admin);
-    assert!(broker.catalog.user(&name).unwrap().user().unwrap().admin);
+    assert!(broker.records.catalog.user(&name).unwrap().user().unwrap().admin);
 }
 
 #[tokio::test]
@@ -68,14 +68,14 @@ async fn the_oldest_user_whom_a_crash_left_uncrowned_is_crowned_by_the_sweep() {
     let (broker, clock) =
         broker_with(BrokerSettings { registration_open: true, admin_configured: false });
     for name in ["zoe", "ana"] {
-        broker.create_user(&UserName::parse(name).unwrap(), PASSWORD, false).await.unwrap();
+        broker.access.create_user(&UserName::parse(name).unwrap(), PASSWORD, false).await.unwrap();
         clock.advance_ms(1);
     }
-    assert_eq!(broker.catalog.count_admins(), 0);
-    broker.sweep().await.unwrap();
-    let zoe = broker.catalog.user(&UserName::parse("zoe").unwrap()).unwrap();
+    assert_eq!(broker.records.catalog.count_admins(), 0);
+    broker.access.sweep().await.unwrap();
+    let zoe = broker.records.catalog.user(&UserName::parse("zoe").unwrap()).unwrap();
     assert!(zoe.user().unwrap().admin);
-    assert_eq!(broker.catalog.count_admins(), 1);
+    assert_eq!(broker.records.catalog.count_admins(), 1);
 }
 
 #[tokio::test]
@@ -83,20 +83,20 @@ async fn with_a_configured_administrator_the_first_user_is_none() {
     let settings = BrokerSettings { registration_open: true, admin_configured: true };
     let (broker, _) = broker_with(settings);
     assert!(!user(&broker, "ana").await.admin);
-    let entry = |name: &str| broker.catalog.user(&UserName::parse(name).unwrap()).unwrap();
+    let entry = |name: &str| broker.records.catalog.user(&UserName::parse(name).unwrap()).unwrap();
     // A stranger that registered the configured name does not become an administrator.
-    let stranger = broker.ensure_admin("ana", "not her password").await;
+    let stranger = broker.access.ensure_admin("ana", "not her password").await;
     assert_eq!(stranger, Err(Refusal::NameTaken { what: "user" }));
     assert!(!entry("ana").user().unwrap().admin);
     for _ in 0..2 {
-        broker.ensure_admin("root", PASSWORD).await.unwrap();
-        broker.ensure_admin("ana", PASSWORD).await.unwrap();
+        broker.access.ensure_admin("root", PASSWORD).await.unwrap();
+        broker.access.ensure_admin("ana", PASSWORD).await.unwrap();
     }
     assert!(entry("root").user().unwrap().admin && entry("ana").user().unwrap().admin);
     assert_eq!((entry("root").version, entry("ana").version), (1, 2));
     log_in(&broker, "ana").await;
-    assert_eq!(fault(&broker.ensure_admin("me", PASSWORD).await.unwrap_err()), "username");
-    assert_eq!(fault(&broker.ensure_admin("new", "short").await.unwrap_err()), "password");
+    assert_eq!(fault(&broker.access.ensure_admin("me", PASSWORD).await.unwrap_err()), "username");
+    assert_eq!(fault(&broker.access.ensure_admin("new", "short").await.unwrap_err()), "password");
 }
 
 #[tokio::test]
@@ -111,41 +111,41 @@ async fn what_a_user_may_be_called_and_a_password_may_be() {
         ("ana", long.as_str(), "password"),
         ("anaanaana", "anaanaana", "password"),
     ] {
-        let refused = broker.register(None, HERE, name, password).await.unwrap_err();
+        let refused = broker.access.register(None, HERE, name, password).await.unwrap_err();
         assert_eq!(fault(&refused), field, "{name} {password}");
     }
-    let both = broker.register(None, HERE, "me", "short").await.unwrap_err();
+    let both = broker.access.register(None, HERE, "me", "short").await.unwrap_err();
     assert!(matches!(both, Refusal::Invalid(faults) if faults.len() == 2));
-    assert_eq!(broker.passwords.hashes(), 0);
-    broker.register(None, HERE, "ana", &"é".repeat(128)).await.unwrap();
-    broker.register(None, HERE, "eva", "ñandúñan").await.unwrap();
+    assert_eq!(broker.access.passwords.hashes(), 0);
+    broker.access.register(None, HERE, "ana", &"é".repeat(128)).await.unwrap();
+    broker.access.register(None, HERE, "eva", "ñandúñan").await.unwrap();
 }
 
 #[tokio::test]
 async fn a_name_is_taken_once_also_at_once() {
     let broker = broker();
-    let tries = (0..6).map(|_| broker.register(None, HERE, "ana", PASSWORD));
+    let tries = (0..6).map(|_| broker.access.register(None, HERE, "ana", PASSWORD));
     let answers = join_all(tries).await;
     assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), 1);
     let taken = Refusal::NameTaken { what: "user" };
     assert!(answers.iter().all(|it| it.as_ref().err().is_none_or(|e| *e == taken)));
-    let hashes = broker.passwords.hashes();
-    assert_eq!(broker.register(None, HERE, "ana", PASSWORD).await, Err(taken));
-    assert_eq!(broker.passwords.hashes(), hashes);
+    let hashes = broker.access.passwords.hashes();
+    assert_eq!(broker.access.register(None, HERE, "ana", PASSWORD).await, Err(taken));
+    assert_eq!(broker.access.passwords.hashes(), hashes);
 }
 
 #[tokio::test]
 async fn closed_registration_is_for_administrators() {
     let settings = BrokerSettings { registration_open: false, admin_configured: true };
     let (broker, _) = broker_with(settings);
-    broker.ensure_admin("root", PASSWORD).await.unwrap();
+    broker.access.ensure_admin("root", PASSWORD).await.unwrap();
     let closed = Err(Refusal::RegistrationClosed);
-    assert_eq!(broker.register(None, HERE, "ana", PASSWORD).await, closed);
-    assert_eq!(broker.register(None, HERE, "me", "x").await, closed);
+    assert_eq!(broker.access.register(None, HERE, "ana", PASSWORD).await, closed);
+    assert_eq!(broker.access.register(None, HERE, "me", "x").await, closed);
     let root = log_in(&broker, "root").await;
-    broker.register(Some(&root), HERE, "ana", PASSWORD).await.unwrap();
+    broker.access.register(Some(&root), HERE, "ana", PASSWORD).await.unwrap();
     let ana = log_in(&broker, "ana").await;
-    assert_eq!(broker.register(Some(&ana), HERE, "eva", PASSWORD).await, closed);
+    assert_eq!(broker.access.register(Some(&ana), HERE, "eva", PASSWORD).await, closed);
 }
 
 #[tokio::test]
@@ -154,11 +154,11 @@ async fn an_address_registers_100_users_a_minute() {
     for n in 0..100 {
         user(&broker, &format!("u{n}")).await;
     }
-    let refused = broker.register(None, HERE, "more", PASSWORD).await;
+    let refused = broker.access.register(None, HERE, "more", PASSWORD).await;
     assert_eq!(refused, Err(Refusal::RateLimited { retry_after_seconds: 60 }));
-    broker.register(None, THERE, "there", PASSWORD).await.unwrap();
-    let root = broker.authenticate_basic("u0", PASSWORD, HERE).await.unwrap();
-    broker.register(Some(&root), HERE, "by-admin", PASSWORD).await.unwrap();
+    broker.access.register(None, THERE, "there", PASSWORD).await.unwrap();
+    let root = broker.access.authenticate_basic("u0", PASSWORD, HERE).await.unwrap();
+    broker.access.register(Some(&root), HERE, "by-admin", PASSWORD).await.unwrap();
     clock.advance_ms(60_000);
     user(&broker, "more").await;
 }
@@ -169,17 +169,23 @@ async fn others_users_are_forbidden_whether_they_exist_or_not() {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     for name in ["root", "nobody"] {
-        assert_eq!(broker.get_user(&ana, name).await, Err(FORBIDDEN));
+        assert_eq!(broker.access.get_user(&ana, name).await, Err(FORBIDDEN));
         let refused = update(&broker, &ana, name, password("x", None)).await;
         assert_eq!(refused, Err(FORBIDDEN));
-        assert_eq!(broker.delete_user(&ana, name, Owned::Refuse, None).await, Err(FORBIDDEN));
+        assert_eq!(
+            broker.objects.delete_user(&ana, name, Owned::Refuse, None).await,
+            Err(FORBIDDEN)
+        );
     }
-    assert_eq!(broker.get_user(&ana, "me").await.unwrap().name, "ana");
-    assert_eq!(broker.get_user(&ana, "ana").await.unwrap().name, "ana");
-    assert_eq!(broker.get_user(&root, "ana").await.unwrap().name, "ana");
-    assert_eq!(broker.get_user(&root, "nobody").await, Err(Refusal::UserNotFound));
-    assert_eq!(fault(&broker.get_user(&root, "no name").await.unwrap_err()), "path.username");
-    assert_eq!(broker.list_users(&ana, "", None, 10).await, Err(FORBIDDEN));
+    assert_eq!(broker.access.get_user(&ana, "me").await.unwrap().name, "ana");
+    assert_eq!(broker.access.get_user(&ana, "ana").await.unwrap().name, "ana");
+    assert_eq!(broker.access.get_user(&root, "ana").await.unwrap().name, "ana");
+    assert_eq!(broker.access.get_user(&root, "nobody").await, Err(Refusal::UserNotFound));
+    assert_eq!(
+        fault(&broker.access.get_user(&root, "no name").await.unwrap_err()),
+        "path.username"
+    );
+    assert_eq!(broker.access.list_users(&ana, "", None, 10).await, Err(FORBIDDEN));
     for patch in [admin(true), disabled(false), admin(false)] {
         assert_eq!(update(&broker, &ana, "me", patch).await, Err(FORBIDDEN));
     }
@@ -195,19 +201,22 @@ async fn users_are_listed_by_prefix_and_page() {
     let names = |page: &Page<Entry<User>>| {
         page.items.iter().map(|entry| entry.name.clone()).collect::<Vec<_>>()
     };
-    let all = broker.list_users(&root, "", None, 500).await.unwrap();
+    let all = broker.access.list_users(&root, "", None, 500).await.unwrap();
     assert_eq!(
         (names(&all), &all.next),
         (["root", "u1", "u2", "u3"].map(String::from).into(), &None)
     );
-    let first = broker.list_users(&root, "u", None, 2).await.unwrap();
+    let first = broker.access.list_users(&root, "u", None, 2).await.unwrap();
     assert_eq!(names(&first), ["u1", "u2"]);
     user(&broker, "u20").await;
-    let next = broker.list_users(&root, "u", first.next.as_deref(), 2).await.unwrap();
+    let next = broker.access.list_users(&root, "u", first.next.as_deref(), 2).await.unwrap();
     assert_eq!((names(&next), &next.next), (vec!["u20".to_owned(), "u3".to_owned()], &None));
-    let foreign = broker.list_users(&root, "", first.next.as_deref(), 2).await.unwrap_err();
+    let foreign = broker.access.list_users(&root, "", first.next.as_deref(), 2).await.unwrap_err();
     assert_eq!(fault(&foreign), "query.cursor");
-    assert_eq!(fault(&broker.list_users(&root, "", None, 0).await.unwrap_err()), "query.limit");
+    assert_eq!(
+        fault(&broker.access.list_users(&root, "", None, 0).await.unwrap_err()),
+        "query.limit"
+    );
 }
 
 #[tokio::test]
@@ -225,10 +234,10 @@ async fn the_own_password_needs_the_current_one() {
     assert_eq!(fault(&unfit), "password");
     update(&broker, &ana, "me", password("another one", Some(PASSWORD))).await.unwrap();
     assert_eq!(
-        broker.authenticate_basic("ana", PASSWORD, HERE).await.err(),
+        broker.access.authenticate_basic("ana", PASSWORD, HERE).await.err(),
         Some(Refusal::BadCredentials)
     );
-    broker.authenticate_basic("ana", "another one", HERE).await.unwrap();
+    broker.access.authenticate_basic("ana", "another one", HERE).await.unwrap();
 }
 
 #[tokio::test]
@@ -250,11 +259,11 @@ async fn a_new_password_ends_the_other_sessions() {
     user(&broker, "ana").await;
     let (here, other) = (log_in(&broker, "ana").await, log_in(&broker, "ana").await);
     update(&broker, &here, "me", password("another one", Some(PASSWORD))).await.unwrap();
-    assert!(broker.is_current(&here));
-    assert!(!broker.is_current(&other));
+    assert!(broker.access.is_current(&here));
+    assert!(!broker.access.is_current(&other));
     update(&broker, &root, "ana", password("a third one", None)).await.unwrap();
-    assert!(!broker.is_current(&here));
-    let ana = broker.catalog.user(&UserName::parse("ana").unwrap()).unwrap();
+    assert!(!broker.access.is_current(&here));
+    let ana = broker.records.catalog.user(&UserName::parse("ana").unwrap()).unwrap();
     assert_eq!(ana.user().unwrap().password_version, 3);
 }
 
@@ -265,11 +274,11 @@ async fn disabled_ends_all_sessions_and_enabling_brings_none_back() {
     user(&broker, "ana").await;
     let session = log_in(&broker, "ana").await;
     update(&broker, &root, "ana", disabled(true)).await.unwrap();
-    assert!(broker.catalog.sessions_of(session.user).is_empty());
-    let refused = broker.log_in("ana", PASSWORD, 600, HERE).await.err();
+    assert!(broker.records.catalog.sessions_of(session.user).is_empty());
+    let refused = broker.access.log_in("ana", PASSWORD, 600, HERE).await.err();
     assert_eq!(refused, Some(Refusal::BadCredentials));
     update(&broker, &root, "ana", disabled(false)).await.unwrap();
-    assert!(!broker.is_current(&session));
+    assert!(!broker.access.is_current(&session));
     log_in(&broker, "ana").await;
 }
 
@@ -281,7 +290,7 @@ async fn the_last_administrator_stays() {
     for patch in [admin(false), disabled(true)] {
         assert_eq!(update(&broker, &root, "me", patch).await, Err(LAST));
     }
-    assert_eq!(broker.delete_user(&root, "root", Owned::Delete, None).await, Err(LAST));
+    assert_eq!(broker.objects.delete_user(&root, "root", Owned::Delete, None).await, Err(LAST));
     update(&broker, &root, "ana", admin(true)).await.unwrap();
     update(&broker, &root, "ana", disabled(true)).await.unwrap();
     // A disabled administrator does not count.
@@ -301,11 +310,11 @@ async fn administrators_who_remove_each_other_at_once_leave_one() {
         let remove = async |by: &Caller, name: &str| match way {
             0 => update(&broker, by, name, admin(false)).await.is_ok(),
             1 => update(&broker, by, name, disabled(true)).await.is_ok(),
-            _ => broker.delete_user(by, name, Owned::Refuse, None).await.is_ok(),
+            _ => broker.objects.delete_user(by, name, Owned::Refuse, None).await.is_ok(),
         };
         let removed = tokio::join!(remove(&root, "ana"), remove(&ana, "root"));
         assert_eq!(removed, (true, false));
-        assert_eq!(broker.catalog.count_admins(), 1);
+        assert_eq!(broker.records.catalog.count_admins(), 1);
     }
 }
 
@@ -314,17 +323,17 @@ async fn if_match_guards_users() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
-    let old = etag(&broker.get_user(&root, "ana").await.unwrap().record);
-    let new = broker.update_user(&root, "ana", admin(true), Some(&old)).await.unwrap();
+    let old = etag(&broker.access.get_user(&root, "ana").await.unwrap().record);
+    let new = broker.access.update_user(&root, "ana", admin(true), Some(&old)).await.unwrap();
     assert_ne!(etag(&new.record), old);
-    let failed = broker.update_user(&root, "ana", admin(false), Some(&old)).await;
+    let failed = broker.access.update_user(&root, "ana", admin(false), Some(&old)).await;
     assert_eq!(failed, Err(Refusal::PreconditionFailed));
-    let same = broker.update_user(&root, "ana", admin(true), Some("*")).await.unwrap();
+    let same = broker.access.update_user(&root, "ana", admin(true), Some("*")).await.unwrap();
     assert_eq!(same.record.version, new.record.version);
-    let failed = broker.delete_user(&root, "ana", Owned::Refuse, Some(&old)).await;
+    let failed = broker.objects.delete_user(&root, "ana", Owned::Refuse, Some(&old)).await;
     assert_eq!(failed, Err(Refusal::PreconditionFailed));
     let new = etag(&new.record);
-    broker.delete_user(&root, "ana", Owned::Refuse, Some(&new)).await.unwrap();
+    broker.objects.delete_user(&root, "ana", Owned::Refuse, Some(&new)).await.unwrap();
 }
 
 #[tokio::test]
@@ -336,7 +345,7 @@ async fn changes_of_different_fields_at_once_all_count() {
     for answer in join_all(patches.map(|patch| update(&broker, &root, "ana", patch))).await {
         answer.unwrap();
     }
-    let ana = broker.get_user(&root, "ana").await.unwrap().value;
+    let ana = broker.access.get_user(&root, "ana").await.unwrap().value;
     assert!(ana.admin && ana.disabled && ana.password_version == 2);
 }
 
@@ -346,19 +355,19 @@ async fn a_deleted_user_takes_credentials_along_and_inherits_nothing() {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     let session = log_in(&broker, "ana").await;
-    let (token, _) = broker.create_api_key(&ana, "ci", None, None).await.unwrap();
-    broker.delete_user(&session, "me", Owned::Refuse, None).await.unwrap();
-    assert!(!broker.is_current(&session));
-    assert!(broker.authenticate_bearer(token.as_str(), HERE).await.is_err());
-    assert!(broker.catalog.sessions_of(ana.user).is_empty());
-    assert!(broker.catalog.api_keys_of(ana.user).is_empty());
-    let again = broker.delete_user(&root, "ana", Owned::Refuse, None).await;
+    let (token, _) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
+    broker.objects.delete_user(&session, "me", Owned::Refuse, None).await.unwrap();
+    assert!(!broker.access.is_current(&session));
+    assert!(broker.access.authenticate_bearer(token.as_str(), HERE).await.is_err());
+    assert!(broker.records.catalog.sessions_of(ana.user).is_empty());
+    assert!(broker.records.catalog.api_keys_of(ana.user).is_empty());
+    let again = broker.objects.delete_user(&root, "ana", Owned::Refuse, None).await;
     assert_eq!(again, Err(Refusal::UserNotFound));
-    assert_eq!(broker.user_name(ana.user), None);
+    assert_eq!(broker.access.user_name(ana.user), None);
     let new = user(&broker, "ana").await;
     assert_ne!(new.user, ana.user);
-    assert_eq!(broker.user_name(new.user).as_deref(), Some("ana"));
-    assert!(broker.authenticate_bearer(token.as_str(), HERE).await.is_err());
+    assert_eq!(broker.access.user_name(new.user).as_deref(), Some("ana"));
+    assert!(broker.access.authenticate_bearer(token.as_str(), HERE).await.is_err());
 }
 
 #[tokio::test]
@@ -367,20 +376,21 @@ async fn what_becomes_of_a_deleted_users_queues() {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     for queue in ["a", "b"] {
-        broker.put_queue(&ana, queue, QueueChange::default()).await.unwrap();
+        broker.objects.put_queue(&ana, queue, QueueChange::default()).await.unwrap();
     }
-    let delete = |owned| broker.delete_user(&root, "ana", owned, None);
+    let delete = |owned| broker.objects.delete_user(&root, "ana", owned, None);
     assert_eq!(delete(Owned::Refuse).await, Err(Refusal::StillOwns { count: 2 }));
     let to = |name: &str| Owned::Transfer(UserName::parse(name).unwrap());
     assert_eq!(delete(to("nobody")).await, Err(Refusal::UserNotFound));
     assert_eq!(fault(&delete(to("ana")).await.unwrap_err()), "query.new_owner");
     delete(to("root")).await.unwrap();
-    let names: Vec<_> = broker.catalog.queues_of(root.user).into_iter().map(|(n, _)| n).collect();
+    let names: Vec<_> =
+        broker.records.catalog.queues_of(root.user).into_iter().map(|(n, _)| n).collect();
     assert_eq!(names, ["a", "b"].map(|name| crate::base::names::QueueName::parse(name).unwrap()));
     let eva = user(&broker, "eva").await;
-    broker.put_queue(&eva, "c", QueueChange::default()).await.unwrap();
-    broker.delete_user(&eva, "eva", Owned::Delete, None).await.unwrap();
-    assert_eq!(broker.get_queue(&root, "c").await, Err(Refusal::QueueNotFound));
+    broker.objects.put_queue(&eva, "c", QueueChange::default()).await.unwrap();
+    broker.objects.delete_user(&eva, "eva", Owned::Delete, None).await.unwrap();
+    assert_eq!(broker.objects.get_queue(&root, "c").await, Err(Refusal::QueueNotFound));
 }
 
 #[test]

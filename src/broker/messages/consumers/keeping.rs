@@ -29,7 +29,7 @@ impl Shared {
         for some in held.chunk_by(|a, b| source(a) == source(b)) {
             let items: Vec<SettleItem> =
                 some.iter().map(|(_, held)| held.receipt.item(SettleAction::Ack)).collect();
-            let left = self.broker.operations.leases_left(source(&some[0]), &items);
+            let left = self.messaging.operations.leases_left(source(&some[0]), &items);
             for ((key, held), left_ms) in some.iter().zip(left) {
                 // Replicas hold a lease somewhat longer than its holder believes [R20].
                 let margin_ms = held_ms(held.lease_ms) - held.lease_ms + 1_000;
@@ -52,7 +52,7 @@ impl Shared {
     pub(super) fn forget(&self, keys: impl IntoIterator<Item = LeaseKey>) {
         for key in keys {
             self.lock().unsettled.remove(&key);
-            self.broker.consumers.lock().remove(&key);
+            self.messaging.consumers.lock().remove(&key);
         }
         self.room.notify_one();
     }
@@ -75,7 +75,7 @@ impl Shared {
         }
         let stale = stale.iter().map(|ahead| (ahead.receipt, SettleAction::Withdraw)).collect();
         drop(self.release(stale));
-        if let Err(refusal) = self.broker.recheck_receiver(&self.by, self.source.as_source()) {
+        if let Err(refusal) = self.messaging.recheck_receiver(&self.by, self.source.as_source()) {
             self.finish(End::Refused(refusal));
         }
     }
@@ -95,10 +95,10 @@ impl Shared {
             let _ = done.send(());
             return released;
         }
-        let broker = self.broker.clone();
-        self.broker.coordinator.replica().spawn().task(Box::pin(async move {
+        let messaging = self.messaging.clone();
+        self.messaging.coordinator.replica().spawn().task(Box::pin(async move {
             for (reader, items) in readers {
-                broker.give_back(reader, items).await;
+                messaging.give_back(reader, items).await;
             }
             let _ = done.send(());
         }));

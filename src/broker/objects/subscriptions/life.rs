@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 /// Subscriptions ended at once, so that they share commits.
 const ENDED_AT_ONCE: usize = 100;
 
-impl Broker {
+impl Objects {
     /// Completes the creation of a subscription that a crash left `Starting`.
     pub(crate) async fn started(
         &self,
@@ -74,7 +74,7 @@ impl Broker {
                 return true;
             }
         }
-        self.is_gone(subscription.owner)
+        self.access.is_gone(subscription.owner)
     }
 
     async fn end_subscriptions(&self, ending: Vec<(RecordKey, Arc<Record>)>) -> Answer<()> {
@@ -95,7 +95,7 @@ impl Broker {
                 None => Ok(Step::Keep(Arc::clone(latest))),
             }
         };
-        match self.alter(key, rule).await {
+        match self.records.alter(key, rule).await {
             Ok(sealed) => self.stop_reading(key, &sealed).await,
             Err(Refusal::SubscriptionNotFound) => Ok(()),
             Err(refusal) => Err(refusal),
@@ -112,12 +112,12 @@ impl Broker {
             Ok(Step::Write(draft(latest.generation, State::Live, active)))
         };
         let activated = match self.begin_reading(starting).await {
-            Ok(()) => self.alter(key, rule).await,
+            Ok(()) => self.records.alter(key, rule).await,
             Err(refusal) => Err(refusal),
         };
         if activated.is_err() {
             // A concurrent deletion may have removed it from the readers before it was added to them.
-            self.confirm(key).await?;
+            self.records.confirm(key).await?;
             let lives = |it: &Arc<Record>| it.generation == starting.generation;
             if !self.catalog.live(key).as_ref().is_some_and(lives) {
                 self.end_reading(key, starting).await?;
@@ -138,7 +138,7 @@ impl Broker {
             }
             _ => Ok(Step::Keep(Arc::clone(sealed))),
         };
-        self.alter(key, rule).await.map(|_| ())
+        self.records.alter(key, rule).await.map(|_| ())
     }
 
     /// Ends a new subscription if its creator, topic or target queue was deleted while it was written: that

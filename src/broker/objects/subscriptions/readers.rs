@@ -13,7 +13,7 @@ pub(in crate::broker) fn readers_key(topic: Generation) -> RecordKey {
     RecordKey::new(Kind::Readers, topic.0)
 }
 
-impl Broker {
+impl Objects {
     /// A subscription's topic, as operations on its messages see it; `None` when the topic is gone
     /// or being deleted.
     pub(in crate::broker) fn topic_of(
@@ -52,12 +52,12 @@ impl Broker {
         let name = name_of(key);
         let topic_key = RecordKey::new(Kind::Topic, name.split_once('/').map_or("", |it| it.0));
         if self.catalog.stream_by_generation(value.topic).is_none() {
-            self.confirm(&topic_key).await?;
+            self.records.confirm(&topic_key).await?;
         }
         if let Some((_, stream)) = self.topic_of(sealed) {
             let id = SubscriptionId::of(sealed.generation);
             match self.leave_readers(value.topic, &stream, id).await {
-                Err(Refusal::TopicNotFound) => self.confirm(&topic_key).await?,
+                Err(Refusal::TopicNotFound) => self.records.confirm(&topic_key).await?,
                 left => return left,
             }
         }
@@ -157,7 +157,7 @@ impl Broker {
             let value = Value::Readers(set);
             Ok(Step::Write(Draft { generation: topic, state: State::Live, value }))
         };
-        let decided = self.alter(&readers_key(topic), rule).await?;
+        let decided = self.records.alter(&readers_key(topic), rule).await?;
         let Value::Readers(set) = &decided.value else { return Err(Refusal::Internal) };
         Ok(set.clone())
     }
@@ -165,7 +165,7 @@ impl Broker {
     /// A topic's readers as last decided, confirmed by a majority of the register's homes.
     pub(in crate::broker) async fn readers_of(&self, topic: Generation) -> Answer<SubscriptionSet> {
         let key = readers_key(topic);
-        self.confirm(&key).await?;
+        self.records.confirm(&key).await?;
         Ok(match self.catalog.get(&key).as_deref().map(|record| &record.value) {
             Some(Value::Readers(set)) => set.clone(),
             _ => SubscriptionSet::default(),
@@ -174,7 +174,7 @@ impl Broker {
 
     /// Frees the readers' register of a deleted topic.
     pub(in crate::broker) async fn free_readers(&self, topic: Generation) -> Answer<()> {
-        self.free(&readers_key(topic)).await.map(|_| ())
+        self.records.free(&readers_key(topic)).await.map(|_| ())
     }
 
     /// The result of asking replicas about a topic as a whole, with a refusal translated for the client.
@@ -202,7 +202,7 @@ impl Broker {
         let Some((key, _)) = self.catalog.stream_by_generation(topic) else {
             return Refusal::TopicNotFound;
         };
-        let is_unsure = self.confirm(&key).await.is_err();
+        let is_unsure = self.records.confirm(&key).await.is_err();
         match is_unsure || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
             true => CHANGED,
             false => Refusal::TopicNotFound,

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::broker::testing::*;
-use crate::broker::{Messages, Owned, QueueChange, TopicChange, etag};
+use crate::broker::{Broker, Messages, Owned, QueueChange, TopicChange, etag};
 use std::collections::BTreeMap;
 
 fn none() -> SubscriptionChange {
@@ -30,20 +30,20 @@ async fn scene() -> (Arc<Broker>, Caller, Caller, Caller) {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     let eva = user(&broker, "eva").await;
-    broker.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
-    broker.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
+    broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
+    broker.objects.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
     (broker, root, ana, eva)
 }
 
 async fn put(broker: &Broker, by: &Caller, name: &str, given: &SubscriptionChange) -> Arc<Record> {
-    let (created, entry) = broker.put_subscription(by, "news", name, given).await.unwrap();
+    let (created, entry) = broker.objects.put_subscription(by, "news", name, given).await.unwrap();
     assert!(created);
     entry.record
 }
 
 async fn names(broker: &Broker, by: &Caller) -> String {
-    let page = broker.list_subscriptions(by, "news", None, 100).await.unwrap();
+    let page = broker.objects.list_subscriptions(by, "news", None, 100).await.unwrap();
     page.items.into_iter().map(|it| it.name).collect::<Vec<_>>().join(" ")
 }
 
@@ -52,20 +52,20 @@ fn key(name: &str) -> RecordKey {
 }
 
 fn state(broker: &Broker, name: &str) -> State {
-    broker.catalog.get(&key(name)).unwrap().state
+    broker.records.catalog.get(&key(name)).unwrap().state
 }
 
 /// Puts a subscription's record where a crash may leave it.
 async fn leave(broker: &Broker, name: &str, state: State, phase: Phase) {
-    let latest = broker.catalog.get(&key(name)).unwrap();
+    let latest = broker.records.catalog.get(&key(name)).unwrap();
     let next = Subscription { phase, ..latest.subscription().unwrap().clone() };
     let next = draft(latest.generation, state, next);
-    broker.registers.change(key(name), latest.version, next).await.unwrap();
+    broker.records.registers.change(key(name), latest.version, next).await.unwrap();
 }
 
 /// Leaves a queue or topic in a state of its deletion, and nothing else done.
 async fn abandon(broker: &Broker, key: &RecordKey, state: State) {
-    let latest = broker.catalog.get(key).unwrap();
+    let latest = broker.records.catalog.get(key).unwrap();
     let value = match &latest.value {
         _ if state == State::Free => Value::Nothing,
         Value::Queue(queue) => Value::Queue(queue.clone().with_ending(Ending::Discard)),
@@ -73,7 +73,7 @@ async fn abandon(broker: &Broker, key: &RecordKey, state: State) {
         other => panic!("{other:?}"),
     };
     let next = Draft { generation: latest.generation, state, value };
-    broker.registers.change(key.clone(), latest.version, next).await.unwrap();
+    broker.records.registers.change(key.clone(), latest.version, next).await.unwrap();
 }
 
 #[tokio::test]
@@ -92,7 +92,8 @@ async fn a_subscription_is_made_active_and_then_matches() {
         ..none()
     };
     for given in [none(), same] {
-        let (created, entry) = broker.put_subscription(&eva, "news", "a", &given).await.unwrap();
+        let (created, entry) =
+            broker.objects.put_subscription(&eva, "news", "a", &given).await.unwrap();
         assert_eq!((created, entry.record), (false, made.clone()));
     }
     let other = SubscriptionChange {
@@ -103,7 +104,7 @@ async fn a_subscription_is_made_active_and_then_matches() {
         dead_letter: Some("evas".into()),
         ..pattern("a.#")
     };
-    let refused = broker.put_subscription(&eva, "news", "a", &other).await;
+    let refused = broker.objects.put_subscription(&eva, "news", "a", &other).await;
     let Err(Refusal::ConfigDiffers(told)) = refused else { panic!() };
     let fields: Vec<_> = told.iter().map(|it| it.field).collect();
     let wanted = ["filter", "start", "deliver_to", "max_failures", "dead_letter", "paused"];
@@ -117,7 +118,7 @@ async fn what_a_subscription_may_be() {
         |lease_seconds| SubscriptionChange { lease_seconds: Some(lease_seconds), ..none() };
     let backoff =
         SubscriptionChange { backoff_min_seconds: Some(9), backoff_max_seconds: Some(8), ..none() };
-    broker.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
+    broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     for (given, field) in [
         (number(0), "lease_seconds"),
         (SubscriptionChange { max_in_flight: Some(0), ..none() }, "max_in_flight"),
@@ -130,11 +131,12 @@ async fn what_a_subscription_may_be() {
         (dead("nowhere"), "dead_letter"),
         (dead("anas"), "dead_letter"),
     ] {
-        let refused = broker.put_subscription(&eva, "news", "a", &given).await.unwrap_err();
+        let refused = broker.objects.put_subscription(&eva, "news", "a", &given).await.unwrap_err();
         assert_eq!(fault(&refused), field);
     }
-    let put =
-        async |topic: &str, name: &str| broker.put_subscription(&eva, topic, name, &none()).await;
+    let put = async |topic: &str, name: &str| {
+        broker.objects.put_subscription(&eva, topic, name, &none()).await
+    };
     assert_eq!(fault(&put("news", "no/name").await.unwrap_err()), "path.subscription");
     assert_eq!(fault(&put("no/name", "a").await.unwrap_err()), "path.topic");
     assert_eq!(put("x", "a").await, Err(Refusal::TopicNotFound));
@@ -144,22 +146,23 @@ async fn what_a_subscription_may_be() {
 #[tokio::test]
 async fn it_takes_subscribe_on_the_topic_and_send_on_the_queue() {
     let (broker, root, ana, eva) = scene().await;
-    broker.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
-    let put = async |by: &Caller, given| broker.put_subscription(by, "news", "a", &given).await;
+    broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
+    let put =
+        async |by: &Caller, given| broker.objects.put_subscription(by, "news", "a", &given).await;
     let needs = |needs| Err(Refusal::Forbidden { needs });
     assert_eq!(put(&eva, into("anas")).await, needs("send"));
     assert_eq!(put(&eva, into("x")).await, Err(Refusal::QueueNotFound));
-    broker.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert_eq!(put(&eva, into("evas")).await, needs("subscribe"));
-    broker.put_topic_grant(&ana, "news", "eva", [Right::Subscribe]).await.unwrap();
-    broker.delete_queue(&eva, "evas", Messages::Refuse, None).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "eva", [Right::Subscribe]).await.unwrap();
+    broker.objects.delete_queue(&eva, "evas", Messages::Refuse, None).await.unwrap();
     assert_eq!(put(&eva, into("evas")).await, Err(Refusal::QueueNotFound));
-    broker.put_grant(&ana, "anas", "eva", [Right::Send]).await.unwrap();
+    broker.objects.put_grant(&ana, "anas", "eva", [Right::Send]).await.unwrap();
     let (created, made) = put(&eva, into("anas")).await.unwrap();
     assert!(created);
-    let queue = broker.get_queue(&ana, "anas").await.unwrap().record;
+    let queue = broker.objects.get_queue(&ana, "anas").await.unwrap().record;
     assert_eq!(made.value.deliver_to.unwrap().generation, queue.generation);
-    assert_eq!(broker.links_into(queue.generation), [("news".to_owned(), "a".to_owned())]);
+    assert_eq!(broker.objects.links_into(queue.generation), [("news".to_owned(), "a".to_owned())]);
     // The name is eva's now, whatever others may do with the topic.
     assert_eq!(put(&ana, none()).await, Err(Refusal::NameTaken { what: "subscription" }));
     assert!(!put(&root, none()).await.unwrap().0);
@@ -177,15 +180,16 @@ async fn the_topics_owner_sees_and_deletes_all_and_others_their_own() {
     assert_eq!(names(&broker, &root).await, "evas leos");
     assert_eq!(names(&broker, &eva).await, "evas");
     let not_owner = Refusal::NotOwner { what: "subscription" };
-    let get = |by, name| broker.get_subscription(by, "news", name);
+    let get = |by, name| broker.objects.get_subscription(by, "news", name);
     assert_eq!(get(&eva, "leos").await, Err(not_owner.clone()));
     assert_eq!(get(&eva, "nothing").await, Err(Refusal::SubscriptionNotFound));
     assert_eq!(get(&ana, "leos").await.unwrap().value.owner, leo.user);
-    let update =
-        async |by: &Caller| broker.update_subscription(by, "news", "leos", &none(), None).await;
+    let update = async |by: &Caller| {
+        broker.objects.update_subscription(by, "news", "leos", &none(), None).await
+    };
     assert_eq!(update(&ana).await, Err(not_owner.clone()));
     assert!(update(&leo).await.is_ok());
-    let delete = |by, name, etag| broker.delete_subscription(by, "news", name, etag);
+    let delete = |by, name, etag| broker.objects.delete_subscription(by, "news", name, etag);
     assert_eq!(delete(&eva, "leos", None).await, Err(not_owner));
     assert_eq!(delete(&ana, "leos", Some("stale")).await, Err(Refusal::PreconditionFailed));
     delete(&ana, "leos", None).await.unwrap();
@@ -200,13 +204,13 @@ async fn pages_go_on_at_their_cursor() {
     for n in 0..5 {
         put(&broker, &eva, &format!("s{n}"), &none()).await;
     }
-    let first = broker.list_subscriptions(&ana, "news", None, 3).await.unwrap();
+    let first = broker.objects.list_subscriptions(&ana, "news", None, 3).await.unwrap();
     let cursor = first.next.as_deref();
-    let next = broker.list_subscriptions(&ana, "news", cursor, 3).await.unwrap();
+    let next = broker.objects.list_subscriptions(&ana, "news", cursor, 3).await.unwrap();
     assert_eq!((next.items[0].name.as_str(), next.items.len()), ("s3", 2));
     assert_eq!(next.next, None);
-    broker.put_topic(&ana, "other", TopicChange::default()).await.unwrap();
-    let foreign = broker.list_subscriptions(&ana, "other", cursor, 3).await.unwrap_err();
+    broker.objects.put_topic(&ana, "other", TopicChange::default()).await.unwrap();
+    let foreign = broker.objects.list_subscriptions(&ana, "other", cursor, 3).await.unwrap_err();
     assert_eq!(fault(&foreign), "query.cursor");
 }
 
@@ -215,7 +219,7 @@ async fn some_settings_change_and_others_are_fixed() {
     let (broker, _, _, eva) = scene().await;
     let made = put(&broker, &eva, "a", &pattern("a.*")).await;
     let update = async |change, etag: Option<&str>| {
-        broker.update_subscription(&eva, "news", "a", &change, etag).await
+        broker.objects.update_subscription(&eva, "news", "a", &change, etag).await
     };
     let change = SubscriptionChange { lease_seconds: Some(60), ..dead("evas") };
     let changed = update(change.clone(), Some(&etag(&made))).await.unwrap();
@@ -239,20 +243,20 @@ async fn some_settings_change_and_others_are_fixed() {
 #[tokio::test]
 async fn a_creator_who_loses_a_right_has_it_suspended() {
     let (broker, root, ana, eva) = scene().await;
-    broker.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
-    broker.put_grant(&ana, "anas", "eva", [Right::Send]).await.unwrap();
+    broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
+    broker.objects.put_grant(&ana, "anas", "eva", [Right::Send]).await.unwrap();
     let made = put(&broker, &eva, "a", &into("anas")).await;
-    let why = || broker.suspension_in("news", made.subscription().unwrap());
+    let why = || broker.objects.suspension_in("news", made.subscription().unwrap());
     assert_eq!(why(), None);
-    broker.delete_grant(&ana, "anas", "eva").await.unwrap();
+    broker.objects.delete_grant(&ana, "anas", "eva").await.unwrap();
     assert!(why().unwrap().contains("`send`"));
-    broker.put_grant(&ana, "anas", "eva", [Right::Send]).await.unwrap();
-    broker.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    broker.objects.put_grant(&ana, "anas", "eva", [Right::Send]).await.unwrap();
+    broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert!(why().unwrap().contains("`subscribe`"));
-    broker.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
     assert_eq!(why(), None);
     let disable = crate::broker::UserPatch { disabled: Some(true), ..Default::default() };
-    broker.update_user(&root, "eva", disable, None).await.unwrap();
+    broker.access.update_user(&root, "eva", disable, None).await.unwrap();
     assert!(why().unwrap().contains("`subscribe`"));
 }
 
@@ -262,14 +266,14 @@ async fn a_topic_has_at_most_1000_subscriptions() {
     let made = put(&broker, &eva, "s", &none()).await;
     for n in 1..SUBSCRIPTIONS_PER_TOPIC_MAX {
         let subscription = made.subscription().unwrap().clone();
-        let next = draft(Generation::random(&*broker.rng), State::Live, subscription);
-        broker.registers.change(key(&format!("x{n}")), 0, next).await.unwrap();
+        let next = draft(Generation::random(&*broker.objects.rng), State::Live, subscription);
+        broker.records.registers.change(key(&format!("x{n}")), 0, next).await.unwrap();
     }
     let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-    let refused = broker.put_subscription(&eva, "news", "more", &none()).await;
+    let refused = broker.objects.put_subscription(&eva, "news", "more", &none()).await;
     assert_eq!(refused, Err(Refusal::Quota { what: "subscriptions of one topic", limit }));
-    broker.put_subscription(&eva, "news", "s", &none()).await.unwrap();
-    broker.delete_subscription(&eva, "news", "s", None).await.unwrap();
+    broker.objects.put_subscription(&eva, "news", "s", &none()).await.unwrap();
+    broker.objects.delete_subscription(&eva, "news", "s", None).await.unwrap();
     put(&broker, &eva, "more", &none()).await;
 }
 
@@ -277,20 +281,26 @@ async fn a_topic_has_at_most_1000_subscriptions() {
 async fn whoever_meets_a_starting_subscription_completes_it() {
     let (broker, _, ana, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
-    let phase = || broker.catalog.get(&key("a")).unwrap().subscription().unwrap().phase;
+    let phase = || broker.records.catalog.get(&key("a")).unwrap().subscription().unwrap().phase;
     for reader in 0..4 {
         leave(&broker, "a", State::Live, Phase::Starting).await;
-        assert_eq!(broker.catalog.starting().len(), 1);
+        assert_eq!(broker.records.catalog.starting().len(), 1);
         match reader {
-            0 => drop(broker.get_subscription(&ana, "news", "a").await.unwrap()),
-            1 => drop(broker.put_subscription(&eva, "news", "a", &none()).await.unwrap()),
+            0 => drop(broker.objects.get_subscription(&ana, "news", "a").await.unwrap()),
+            1 => drop(broker.objects.put_subscription(&eva, "news", "a", &none()).await.unwrap()),
             2 => {
-                drop(broker.update_subscription(&eva, "news", "a", &none(), None).await.unwrap());
+                drop(
+                    broker
+                        .objects
+                        .update_subscription(&eva, "news", "a", &none(), None)
+                        .await
+                        .unwrap(),
+                );
             }
-            _ => drop(broker.finish_deletions().await),
+            _ => drop(broker.objects.finish_deletions().await),
         }
         assert_eq!(phase(), Phase::Active, "reader {reader}");
-        assert!(broker.catalog.starting().is_empty());
+        assert!(broker.records.catalog.starting().is_empty());
     }
 }
 
@@ -300,11 +310,11 @@ async fn the_worker_completes_a_subscriptions_deletion() {
     for phase in [Phase::Starting, Phase::Active] {
         put(&broker, &eva, "a", &none()).await;
         leave(&broker, "a", State::Sealed, phase).await;
-        let gone = broker.get_subscription(&eva, "news", "a").await;
+        let gone = broker.objects.get_subscription(&eva, "news", "a").await;
         assert_eq!(gone, Err(Refusal::SubscriptionNotFound));
-        let refused = broker.put_subscription(&eva, "news", "a", &none()).await;
+        let refused = broker.objects.put_subscription(&eva, "news", "a", &none()).await;
         assert_eq!(refused, Err(Refusal::NameTaken { what: "subscription" }));
-        broker.finish_deletions().await;
+        broker.objects.finish_deletions().await;
         assert_eq!(state(&broker, "a"), State::Free);
     }
 }
@@ -319,7 +329,7 @@ async fn a_queue_takes_along_what_delivers_into_it() {
         put(&broker, &eva, "other", &none()).await;
         match step {
             0 => {
-                broker.delete_queue(&eva, "evas", Messages::Discard, None).await.unwrap();
+                broker.objects.delete_queue(&eva, "evas", Messages::Discard, None).await.unwrap();
                 // Ended by the deletion itself, without the worker.
                 assert_eq!(state(&broker, "link"), State::Free);
             }
@@ -327,12 +337,12 @@ async fn a_queue_takes_along_what_delivers_into_it() {
             // As if the subscription had been written by a request that read the queue before its deletion.
             _ => abandon(&broker, &queue_key, State::Free).await,
         }
-        broker.finish_deletions().await;
-        assert_eq!(broker.catalog.get(&queue_key).unwrap().state, State::Free);
+        broker.objects.finish_deletions().await;
+        assert_eq!(broker.records.catalog.get(&queue_key).unwrap().state, State::Free);
         assert_eq!(state(&broker, "link"), State::Free, "step {step}");
         assert_eq!(state(&broker, "other"), State::Live);
-        broker.delete_subscription(&eva, "news", "other", None).await.unwrap();
-        broker.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
+        broker.objects.delete_subscription(&eva, "news", "other", None).await.unwrap();
+        broker.objects.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
     }
 }
 
@@ -344,17 +354,17 @@ async fn f17_a_topic_made_again_starts_with_no_subscriptions() {
     put(&broker, &eva, "b", &none()).await;
     // As if the subscriptions had been written by requests that read the topic before its deletion.
     abandon(&broker, &topic_key, State::Free).await;
-    let (_, again) = broker.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
+    let (_, again) = broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
     assert_eq!(names(&broker, &ana).await, "");
-    assert_eq!(broker.count_subscriptions(&again.record), 0);
-    let gone = broker.get_subscription(&eva, "news", "a").await;
+    assert_eq!(broker.objects.count_subscriptions(&again.record), 0);
+    let gone = broker.objects.get_subscription(&eva, "news", "a").await;
     assert_eq!(gone, Err(Refusal::SubscriptionNotFound));
     // The name is free for a new subscription, which the clean-up of the old one does not touch.
     let new = put(&broker, &eva, "a", &none()).await;
     assert_ne!(new.generation, old.generation);
-    broker.end_subscription(&key("a"), &old).await.unwrap();
-    broker.finish_deletions().await;
+    broker.objects.end_subscription(&key("a"), &old).await.unwrap();
+    broker.objects.finish_deletions().await;
     assert_eq!((state(&broker, "a"), state(&broker, "b")), (State::Live, State::Free));
     assert_eq!(names(&broker, &ana).await, "a");
 }
@@ -363,17 +373,17 @@ async fn f17_a_topic_made_again_starts_with_no_subscriptions() {
 async fn what_a_user_made_goes_with_the_user() {
     let (broker, root, ana, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
-    broker.delete_user(&eva, "me", Owned::Delete, None).await.unwrap();
+    broker.objects.delete_user(&eva, "me", Owned::Delete, None).await.unwrap();
     assert_eq!(state(&broker, "a"), State::Free);
     // A crash came between the user's record and the subscription's.
     let leo = user(&broker, "leo").await;
     put(&broker, &leo, "b", &none()).await;
-    broker.free(&RecordKey::new(Kind::User, "leo")).await.unwrap();
+    broker.records.free(&RecordKey::new(Kind::User, "leo")).await.unwrap();
     assert_eq!(names(&broker, &ana).await, "b");
-    broker.has_long_missed(leo.user);
-    broker.finish_deletions().await;
+    broker.access.has_long_missed(leo.user);
+    broker.objects.finish_deletions().await;
     assert_eq!((state(&broker, "b"), names(&broker, &root).await.as_str()), (State::Free, ""));
-    let refused = broker.put_subscription(&leo, "news", "c", &none()).await;
+    let refused = broker.objects.put_subscription(&leo, "news", "c", &none()).await;
     assert!(refused.is_err());
 }
 
@@ -383,9 +393,9 @@ async fn a_topic_and_its_subscriptions_may_go_at_once() {
     put(&broker, &eva, "a", &none()).await;
     let link = into("evas");
     let (deleted, put, unsubscribed) = tokio::join!(
-        broker.delete_topic(&ana, "news", false, None),
-        broker.put_subscription(&eva, "news", "b", &link),
-        broker.delete_subscription(&eva, "news", "a", None),
+        broker.objects.delete_topic(&ana, "news", false, None),
+        broker.objects.put_subscription(&eva, "news", "b", &link),
+        broker.objects.delete_subscription(&eva, "news", "a", None),
     );
     deleted.unwrap();
     assert!(unsubscribed.is_ok() || unsubscribed == Err(Refusal::TopicNotFound));
@@ -394,25 +404,25 @@ async fn a_topic_and_its_subscriptions_may_go_at_once() {
         matches!(put, Ok(_) | Err(Refusal::TopicNotFound | Refusal::Overloaded { .. })),
         "{put:?}"
     );
-    broker.finish_deletions().await;
-    assert!(broker.catalog.subscriptions_by(eva.user).is_empty());
+    broker.objects.finish_deletions().await;
+    assert!(broker.records.catalog.subscriptions_by(eva.user).is_empty());
 }
 
 #[tokio::test]
 async fn r45_who_may_not_subscribe_any_more_sees_no_message() {
     let (broker, root, ana, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
-    broker.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
     let source = crate::broker::Source::Subscription { topic: "news", name: "a" };
-    let refused = broker.browse(&eva, source, None, None, 10).await.err();
+    let refused = broker.messages.browse(&eva, source, None, None, 10).await.err();
     assert_eq!(refused, Some(Refusal::Forbidden { needs: "subscribe" }));
-    assert!(broker.browse(&root, source, None, None, 10).await.is_ok());
+    assert!(broker.messages.browse(&root, source, None, None, 10).await.is_ok());
     let request = crate::broker::ReceiveRequest {
         from_dead: true,
         max_messages: 1,
         ..crate::broker::ReceiveRequest::default()
     };
-    assert_eq!(broker.receive(&eva, source, request, || {}).await.unwrap().len(), 0);
+    assert_eq!(broker.messages.receive(&eva, source, request, || {}).await.unwrap().len(), 0);
 }
 
 /// The subscription is deleted before its creation is completed.
@@ -421,11 +431,11 @@ async fn r36_what_ended_before_it_had_begun_is_no_reader() {
     let (broker, _, _, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
     leave(&broker, "a", State::Live, Phase::Starting).await;
-    let starting = broker.catalog.get(&key("a")).unwrap();
-    broker.delete_subscription(&eva, "news", "a", None).await.unwrap();
-    let started = broker.started(&key("a"), starting.clone()).await;
+    let starting = broker.records.catalog.get(&key("a")).unwrap();
+    broker.objects.delete_subscription(&eva, "news", "a", None).await.unwrap();
+    let started = broker.objects.started(&key("a"), starting.clone()).await;
     assert_eq!(started, Err(Refusal::SubscriptionNotFound));
-    let (topic, _) = broker.topic_of(&starting).unwrap();
-    let readers = broker.readers_of(topic.generation).await.unwrap();
+    let (topic, _) = broker.objects.topic_of(&starting).unwrap();
+    let readers = broker.objects.readers_of(topic.generation).await.unwrap();
     assert!(readers.filters.is_empty(), "{readers:?}");
 }
