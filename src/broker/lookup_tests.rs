@@ -224,3 +224,18 @@ fn r41_every_look_up_asks_the_homes_before_it_refuses() {
     let mutant = without(Rule::DenialsAreConfirmed, refused);
     assert_eq!(mutant.len(), REQUESTS, "{mutant:?}");
 }
+
+#[tokio::test]
+async fn r41_an_outdated_topic_does_not_replace_a_subscription_of_the_new_one() {
+    let nodes = Nodes::default();
+    let (here, there) = (broker_among(&nodes), broker_at(&nodes, MEMBERS[1]));
+    let (root, given) = (user(&here, "root").await, SubscriptionChange::default());
+    here.objects.put_topic(&root, "news", TopicChange::default()).await.unwrap();
+    assert!(there.records.registers.hears_within(10 * REGISTER_TIME).await);
+    nodes.keep_news_from(MEMBERS[0]);
+    there.objects.delete_topic(&root, "news", false, None).await.unwrap();
+    there.objects.put_topic(&root, "news", TopicChange::default()).await.unwrap();
+    let made = there.objects.put_subscription(&root, "news", "s", &given).await.unwrap().1;
+    let again = here.objects.put_subscription(&root, "news", "s", &given).await;
+    assert_eq!(again, Ok((false, made)));
+}

@@ -128,6 +128,8 @@ impl Records {
         let first = self.catalog.get(key);
         let mut is_sure = false;
         for _ in 0..TRIES_MAX {
+            // After an attempt that may have succeeded, no failure means that nothing was stored.
+            let unknown = overtaken.as_ref().map(|(error, _)| refusal_of_change(error));
             let latest = self.catalog.get(key);
             let judged = if rule_on(Rule::ChangesBuildOnTheLatest) { &latest } else { &first };
             let next = match (rule(judged.as_ref()), &overtaken) {
@@ -136,7 +138,7 @@ impl Records {
                     return Err(refusal_of_change(error));
                 }
                 (Ok(Step::Keep(_)), _) | (Err(_), None) if !is_sure => {
-                    self.confirm(key).await?;
+                    self.confirm(key).await.map_err(|refusal| unknown.unwrap_or(refusal))?;
                     is_sure = true;
                     continue;
                 }
@@ -159,7 +161,7 @@ impl Records {
                 Err(ChangeError::Conflict(_)) => is_sure = true,
                 // If this attempt did succeed, the rule has nothing to change next time.
                 Err(error @ ChangeError::Overtaken) => overtaken = Some((error, made)),
-                Err(error) => return Err(refusal_of_change(&error)),
+                Err(error) => return Err(unknown.unwrap_or_else(|| refusal_of_change(&error))),
             }
         }
         Err(overtaken.map_or(CONTENDED, |(error, _)| refusal_of_change(&error)))

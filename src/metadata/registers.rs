@@ -115,6 +115,7 @@ impl Registers {
         if self.homes.is_fresh_on(key) {
             return Ok(());
         }
+        // Through `Self::confirm`, so that the mutant of R41 fails however slow its test runs.
         // The layout says which nodes are the record's homes.
         if !self.homes.is_layout_fresh() {
             Box::pin(self.confirm(&RecordKey::layout())).await?;

@@ -89,6 +89,12 @@ impl Access {
     /// # Errors
     /// `Unauthenticated`, `NotEnoughReplicas`.
     pub async fn revalidate(&self, by: &Caller) -> Answer<()> {
+        self.refresh_credential(by).await?;
+        self.is_current(by).then_some(()).ok_or(Refusal::Unauthenticated)
+    }
+
+    /// Asks for the records of a caller's credential and user, if this node may have missed a revocation.
+    pub(crate) async fn refresh_credential(&self, by: &Caller) -> Answer<()> {
         match &by.credential {
             Credential::Session { key, .. } => self.records.refresh(from_ref(key)).await?,
             Credential::ApiKey { id, .. } => {
@@ -96,8 +102,7 @@ impl Access {
             }
             Credential::Password { .. } => {}
         }
-        self.records.refresh(&[user_key(&by.name)]).await?;
-        self.is_current(by).then_some(()).ok_or(Refusal::Unauthenticated)
+        self.records.refresh(&[user_key(&by.name)]).await
     }
 
     fn enabled<T>(&self, by: &Caller, ask: impl FnOnce(&User) -> T) -> Option<T> {

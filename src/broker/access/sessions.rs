@@ -312,29 +312,24 @@ impl Access {
         let latest = || key.as_ref().and_then(|key| self.catalog.live(key));
         let mut record = latest();
         let mut matches = self.matches(password, record.as_deref()).await?;
-        let mut confirmed = Ok(());
+        let Some(name) = name else { return Err(Refusal::BadCredentials) };
         if !matches {
+            // Counted before anything is awaited: parallel guesses get no more tries than serial ones.
+            self.failures.take(&name, self.clock.boottime_ms())?;
             // The user or its password may be new [R41]. Known and unknown names both take this one query.
-            confirmed = self.records.confirm_all(key.as_slice()).await;
+            self.records.confirm_all(key.as_slice()).await?;
             if latest() != record {
                 record = latest();
                 matches = self.matches(password, record.as_deref()).await?;
             }
         }
-        let user = record.as_deref().and_then(Record::user);
-        let Some(name) = name else { return Err(Refusal::BadCredentials) };
-        // Other attempts may have failed meanwhile: parallel guesses get no more tries than serial ones.
-        let now_ms = self.clock.boottime_ms();
-        match user {
+        match record.as_deref().and_then(Record::user) {
             Some(user) if matches && self.is_as_checked(&name, user) => {
-                self.failures.check(&name, now_ms)?;
+                // Other attempts may have failed meanwhile.
+                self.failures.check(&name, self.clock.boottime_ms())?;
                 Ok((name, user.clone()))
             }
-            _ => {
-                // The guess counts also if the homes did not answer.
-                self.failures.take(&name, now_ms)?;
-                confirmed.and(Err(Refusal::BadCredentials))
-            }
+            _ => Err(Refusal::BadCredentials),
         }
     }
 

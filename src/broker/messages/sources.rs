@@ -118,8 +118,9 @@ impl Messaging {
 
     /// The reader for a receive, if the caller's credential and right still hold [R45].
     pub(super) async fn judge_receiver(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
-        self.access.revalidate(by).await?;
-        self.reading(by, source, Right::Receive).await
+        self.access.refresh_credential(by).await?;
+        // Credential and right are judged together, after the last wait.
+        self.records.look_up(&source.keys()?, || self.recheck_receiver(by, source)).await
     }
 
     /// [`Self::judge_receiver`] by this node's copies alone, for a caller that has passed it before: a refusal

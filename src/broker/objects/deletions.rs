@@ -456,7 +456,7 @@ impl Objects {
 
 /// The error of a deletion that is recorded but not completed. Its outcome is unknown, never "not done", as
 /// any node that reads the record completes the deletion.
-fn once_begun(refusal: Refusal) -> Refusal {
+pub(super) fn once_begun(refusal: Refusal) -> Refusal {
     match refusal {
         Refusal::NotEnoughReplicas { .. } | Refusal::Overloaded { .. } => {
             Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }

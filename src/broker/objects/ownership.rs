@@ -2,6 +2,7 @@
 
 use super::Object;
 use super::Objects;
+use super::deletions::once_begun;
 use crate::base::ids::UserId;
 use crate::base::limits::{QUEUES_PER_USER_MAX, REGISTER_TIME, TOPICS_PER_USER_MAX};
 use crate::base::names::UserName;
@@ -38,23 +39,26 @@ impl Objects {
         owned: Owned,
         if_match: Option<&str>,
     ) -> Answer<()> {
-        let (name, record) = self.access.user_for(by, name, if_match).await?;
-        let (key, user) = (user_key(&name), record.user().ok_or(Refusal::UserNotFound)?);
+        self.access.user_for(by, name, if_match).await?;
         // Objects of the user that this node does not know yet would be left without an owner.
         if !self.registers.hears_within(REGISTER_TIME).await {
             return Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
+        // The news may have changed the user, or the caller's role.
+        let (name, record) = self.access.user_for(by, name, if_match).await?;
+        let (key, user) = (user_key(&name), record.user().ok_or(Refusal::UserNotFound)?);
         let may_begin = |latest: &Record| {
             check_if_match(if_match, latest)?;
             if by.user == user.id { Ok(()) } else { self.access.require_admin(by) }
         };
-        may_begin(&*self.records.find(&key, Refusal::UserNotFound).await?)?;
+        may_begin(&record)?;
         self.access.require_another_admin(user)?;
         self.decide_deletions_of(user.id).await?;
         if let Owned::Transfer(to) = &owned {
             self.heir(user.id, to).await?;
         }
         let gives_up = owned != Owned::Refuse && self.count_known(user.id) > 0;
+        let failed = |refusal| if gives_up { once_begun(refusal) } else { refusal };
         if gives_up && administers(user) {
             // The role goes first: if the user has to stay as the last administrator, its objects stay too.
             let demoted = |latest: &Record, now: &User| {
@@ -62,42 +66,45 @@ impl Objects {
                 let updated_ms = self.clock.wall_ms();
                 Ok(live(latest.generation, User { admin: false, updated_ms, ..now.clone() }))
             };
-            self.access.retire_user(&key, user.id, demoted).await?;
+            let (before, demoted) = self.access.retire_user(&key, user.id, demoted).await?;
+            self.give_up_or_restore(&key, &before, &demoted, &owned).await?;
+        } else {
+            self.give_up_objects(user.id, &owned).await.map_err(failed)?;
         }
-        self.give_up_objects(user.id, &owned).await?;
         // Once its objects are deleted or transferred, the user is deleted whatever has changed since.
         let freed = |latest: &Record, _: &User| match gives_up {
             true => Ok(free_draft(latest)),
             false => may_begin(latest).map(|()| free_draft(latest)),
         };
-        let (before, freed) = self.access.retire_user(&key, user.id, freed).await?;
-        self.give_up_latecomers(&key, &before, &freed, &owned).await?;
+        let (before, freed) =
+            self.access.retire_user(&key, user.id, freed).await.map_err(failed)?;
+        // The user may have got objects in the meantime. No more can follow, as it is gone now.
+        self.give_up_or_restore(&key, &before, &freed, &owned).await?;
         by.note("delete_user", ("user", name.as_str()), "");
-        self.end_subscriptions_by(user.id).await?;
+        let ended = self.end_subscriptions_by(user.id).await;
         self.access.clear_credentials(user.id).await;
-        Ok(())
+        ended.map_err(once_begun)
     }
 
-    /// Gives up the objects that a user got while it was deleted; no more can follow. If they have to stay,
-    /// the deletion is taken back.
-    async fn give_up_latecomers(
+    /// Gives up the objects of a user whose record was `changed` on the way to its deletion. If they have to
+    /// stay, that change is taken back.
+    async fn give_up_or_restore(
         &self,
         key: &RecordKey,
         user: &User,
-        freed: &Record,
+        changed: &Record,
         owned: &Owned,
     ) -> Answer<()> {
-        if self.count_known(user.id) > 0
-            && let Err(refusal) = self.give_up_objects(user.id, owned).await
-        {
-            let unknown = Refusal::NotEnoughReplicas { outcome: Outcome::Unknown };
-            return Err(self
-                .access
-                .restore_user(key, user, freed)
-                .await
-                .map_or(unknown, |()| refusal));
+        if self.count_known(user.id) == 0 {
+            return Ok(());
         }
-        Ok(())
+        let Err(refusal) = self.give_up_objects(user.id, owned).await else { return Ok(()) };
+        let restored = self.access.restore_user(key, user, changed).await;
+        // Another user may have taken the name. The objects are then left to the administrators.
+        match restored.is_ok() && self.catalog.user_by_id(user.id).is_some() {
+            true => Err(once_begun(refusal)),
+            false => Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }),
+        }
     }
 
     /// Deletes or transfers what a user owns, object by object; or refuses if it owns anything, as `owned`

@@ -74,6 +74,13 @@ impl Objects {
         let mut related = vec![topic_key.clone()];
         related.extend(named_queue(given.deliver_to.as_deref()));
         related.extend(named_queue(given.dead_letter.as_deref()));
+        // A subscription of another creation of the topic is replaced only if that creation is the older one.
+        // So the topic is confirmed after the subscription was seen.
+        let in_use = |it: &Arc<Record>| (it.state != State::Free).then_some(it.generation);
+        let seen = self.catalog.get(&key).as_ref().and_then(in_use);
+        if seen.is_some() {
+            self.records.confirm(&topic_key).await?;
+        }
         let mut created = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let topic_record = self.catalog.live(&topic_key);
@@ -84,6 +91,7 @@ impl Objects {
                     self.compare_subscription(by, topic, latest, given)?;
                     Ok(Step::Keep(Arc::clone(latest)))
                 }
+                None if latest.and_then(in_use).is_some_and(|it| Some(it) != seen) => Err(CHANGED),
                 None => {
                     created = true;
                     self.new_subscription(by, topic_record, topic, given).map(Step::Write)
@@ -172,7 +180,10 @@ impl Objects {
         if_match: Option<&str>,
     ) -> Answer<Entry<Subscription>> {
         change.check()?;
-        let admit = |found: &Found| self.require_creator(by, &found.record);
+        let admit = |found: &Found| {
+            self.require_creator(by, &found.record)?;
+            check_if_match(if_match, &found.record)
+        };
         let found = self.subscription_named(topic, name, admit).await?;
         let generation = self.started(&found.key, found.record).await?.generation;
         let mut changed = false;
@@ -216,7 +227,11 @@ impl Objects {
         name: &str,
         if_match: Option<&str>,
     ) -> Answer<()> {
-        let found = self.subscription_named(topic, name, |it| self.require_seen(by, it)).await?;
+        let admit = |found: &Found| {
+            self.require_seen(by, found)?;
+            check_if_match(if_match, &found.record)
+        };
+        let found = self.subscription_named(topic, name, admit).await?;
         let generation = found.record.generation;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
