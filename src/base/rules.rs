@@ -29,7 +29,7 @@ macro_rules! rules {
 
 rules! {
     /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
-    ALL: 22 = {
+    ALL: 23 = {
         /// Numbers of messages are drawn under the boot number of the running process.
         DotsNameTheBoot = "R10",
         /// A vote is about a content, not about a name alone.
@@ -49,6 +49,8 @@ rules! {
         GrantsNeedPayload = "R27",
         /// Only leases that a majority granted count as deliveries.
         OnlyWonLeasesCount = "R28",
+        /// A replica records a lease as given back only if its holder gave it back.
+        OnlyHoldersEndLeases = "R29",
         /// "Not stored" needs the refusal of every replica.
         RefusedMeansNotWritten = "R30",
         /// A purge settles exactly what a majority had seen when it began, also where a replica lacks a

@@ -122,6 +122,13 @@ impl Attempt {
         self.requester == item.requester && self.counter == item.counter
     }
 
+    /// This attempt under a ballot that no lease has. A replica stores that when it frees a message without
+    /// word from the holder: other replicas end their lease if they see its ballot given back [R29].
+    #[must_use]
+    pub fn without_holder(self) -> Self {
+        Self { requester: RequesterId([0; 16]), ..self }
+    }
+
     /// Whether the lease ran out.
     #[must_use]
     pub fn is_lapsed(&self, now_ms: u64) -> bool {

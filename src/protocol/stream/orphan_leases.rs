@@ -104,7 +104,7 @@ impl Stream {
     }
 
     /// Ends leases that were released at another replica, or by which their messages died there. Their
-    /// holders have given them up, whether or not a majority knows it.
+    /// holders have given them up, whether or not a majority knows it [R29].
     pub fn merge_ends(&mut self, id: SubscriptionId, told: &[Attempt], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         for told in told {

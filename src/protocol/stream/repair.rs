@@ -347,13 +347,7 @@ impl Stream {
             if !reader.open.contains(dot) || is_held || reader.fate(dot) >= fate {
                 continue;
             }
-            let hold = if theirs.death.is_some() {
-                Hold::Dead
-            } else {
-                Hold::Released { ready_ms: now_ms }
-            };
-            let counter = own.map_or(0, |own| own.counter).max(theirs.counter);
-            let attempt = Attempt { hold, counter, ..theirs };
+            let attempt = copied_fate(theirs, own.map_or(0, |own| own.counter), now_ms);
             self.put_fate(id, attempt, now_ms, &mut changes);
         }
         changes
@@ -386,6 +380,23 @@ impl Stream {
         }
         self.reseat(id, place, now_ms);
     }
+}
+
+/// The attempt by which a replica records the death or redrive in another replica's attempt. A lease is not
+/// copied, and is not recorded as given back either: it may still run [R29].
+fn copied_fate(theirs: Attempt, own_counter: u64, now_ms: u64) -> Attempt {
+    let hold =
+        if theirs.death.is_some() { Hold::Dead } else { Hold::Released { ready_ms: now_ms } };
+    let mut copy = Attempt { hold, ..theirs };
+    if matches!(theirs.hold, Hold::Leased { .. }) && rule_on(Rule::OnlyHoldersEndLeases) {
+        // The counter stays below the lease's, so that the holder can settle here as at any replica that
+        // missed the grant.
+        copy = Attempt { counter: theirs.counter.saturating_sub(1), ..copy.without_holder() };
+    }
+    if own_counter > copy.counter {
+        copy = Attempt { counter: own_counter, ..copy.without_holder() };
+    }
+    copy
 }
 
 impl Reader {

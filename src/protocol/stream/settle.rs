@@ -265,6 +265,10 @@ impl Stream {
         }
         reader.unseat(place);
         if let Some(live) = reader.attempts.get_mut(&dot) {
+            // The lease has run out here, but other replicas may have extended it [R29].
+            if matches!(live.attempt.hold, Hold::Leased { .. }) {
+                live.attempt = live.attempt.without_holder();
+            }
             live.attempt.hold = Hold::Released { ready_ms: now_ms };
             live.attempt.death = None;
             live.attempt.failure_count = 0;

@@ -156,6 +156,10 @@ impl Message {
         if action == SettleAction::Redrive {
             let is_dead = died && standing != Standing::Leased;
             if is_dead {
+                // A lease that ran out was not given back: its holder cannot repeat a release [R29].
+                if matches!(last.held, Held::Until(_)) {
+                    last.by.requester.0 = [0; 16];
+                }
                 (last.held, last.died, last.failures) = (Held::FreeFrom(now), false, 0);
             }
             return is_dead;

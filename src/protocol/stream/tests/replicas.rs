@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 mod contents;
 mod gate;
 mod healing;
+mod redrives;
 mod withdrawing;
 
 const LEASE_MS: u64 = 1_000;
@@ -29,6 +30,7 @@ enum Step {
     Lease { at: usize, reach: u8, withdrawn: u8 },
     Settle { lease: usize, how: u8, reach: u8 },
     Repair { at: usize, from: usize },
+    CheckLeases { at: usize, from: usize },
     Bury { at: usize, reach: u8 },
     Redrive { at: usize, reach: u8 },
     Purge { asked: u8, reach: u8 },
@@ -51,6 +53,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (0..8usize, 0..8u8, reach.clone())
             .prop_map(|(lease, how, reach)| Step::Settle { lease, how, reach }),
         4 => (at.clone(), at.clone()).prop_map(|(at, from)| Step::Repair { at, from }),
+        3 => (at.clone(), at.clone()).prop_map(|(at, from)| Step::CheckLeases { at, from }),
         1 => (at.clone(), reach.clone()).prop_map(|(at, reach)| Step::Bury { at, reach }),
         1 => (at.clone(), reach.clone()).prop_map(|(at, reach)| Step::Redrive { at, reach }),
         1 => (reach.clone(), reach).prop_map(|(asked, reach)| Step::Purge { asked, reach }),
@@ -320,6 +323,14 @@ impl Cluster {
         self.sweep(at);
     }
 
+    /// A replica ends those of its leases that another replica has as given back.
+    fn check_leases(&mut self, at: usize, from: usize) {
+        let running = self.replicas[at].stream.long_leases(Q, self.now_ms, 100);
+        let attempts = self.replicas[from].stream.attempts_at(Q, &running, 100);
+        let changes = self.replicas[at].stream.merge_ends(Q, &attempts, self.now_ms);
+        self.replicas[at].commit(changes);
+    }
+
     fn sweep(&mut self, at: usize) {
         let bench = &mut self.replicas[at];
         for id in bench.stream.unswept() {
@@ -385,6 +396,7 @@ impl Cluster {
             Step::Settle { lease, how, reach } => self.settle(lease, how, reach),
             Step::Repair { at, from } if at != from => self.repair(at, from),
             Step::Repair { .. } => {}
+            Step::CheckLeases { at, from } => self.check_leases(at, from),
             Step::Bury { at, reach } => {
                 if let Some(place) = self.doomed(at) {
                     self.lease(at, Purpose::Bury, place, reach, 7);

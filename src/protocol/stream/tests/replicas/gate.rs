@@ -1,4 +1,5 @@
 //! The mutation gate: each rule has a schedule that breaks a law when the rule is taken out.
+use super::redrives::h28_repair_copies_a_running_lease;
 use super::*;
 use crate::base::rules::{Rule, without};
 use crate::layout::view::{View, ViewId};
@@ -15,7 +16,7 @@ const C: u8 = 0b100;
 
 type Schedule = (Rule, &'static str, fn());
 
-const SCHEDULES: [Schedule; 22] = [
+const SCHEDULES: [Schedule; 23] = [
     (
         Rule::ContextNeedsPayload,
         "h13_a_context_comes_without_its_payload",
@@ -89,6 +90,11 @@ const SCHEDULES: [Schedule; 22] = [
         Rule::OldestOfGroupFirst,
         "h29_the_dispatcher_lacks_the_oldest",
         h29_the_dispatcher_lacks_the_oldest,
+    ),
+    (
+        Rule::OnlyHoldersEndLeases,
+        "h28_repair_copies_a_running_lease",
+        h28_repair_copies_a_running_lease,
     ),
 ];
 
