@@ -29,7 +29,7 @@ macro_rules! rules {
 
 rules! {
     /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
-    ALL: 23 = {
+    ALL: 24 = {
         /// Numbers of messages are drawn under the boot number of the running process.
         DotsNameTheBoot = "R10",
         /// A vote is about a content, not about a name alone.
@@ -53,6 +53,8 @@ rules! {
         OnlyHoldersEndLeases = "R29",
         /// "Not stored" needs the refusal of every replica.
         RefusedMeansNotWritten = "R30",
+        /// A replica refuses a purge if a key in it names a message that was stamped after the purge looked.
+        PurgeSparesLaterSends = "R31",
         /// A purge settles exactly what a majority had seen when it began, also where a replica lacks a
         /// message.
         PurgeCoversTheUnseen = "R32",

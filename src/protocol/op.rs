@@ -2,7 +2,7 @@
 //! structs never change their fields.
 
 use super::lease::Attempt;
-use super::stream::{Identity, Mark, Place, SubscriptionSet};
+use super::stream::{Identity, Mark, Place, PurgeScope, SubscriptionSet};
 use crate::base::ids::{Boot, Generation, NodeId, RequesterId, SubscriptionId};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
@@ -264,7 +264,7 @@ impl Request {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SubscriptionOp {
     /// Settle exactly these for a reader, whatever grants exist [R32].
-    Purge(SubscriptionId, DotSet),
+    Purge(SubscriptionId, PurgeScope),
     /// The next version of the set of subscriptions that read the topic.
     Put(SubscriptionSet),
     /// Messages that a new reader gets although they are older than it.
@@ -295,8 +295,8 @@ pub enum Answer {
     Sealed,
     /// Messages present, leased ones included; of a purge: messages taken out.
     Counted(u64),
-    /// The dots seen.
-    Seen(DotSet),
+    /// The messages seen.
+    Seen(PurgeScope),
     /// The set, or the adopted messages, are durable here.
     Joined,
     /// For each ballot, whether it is refused from now on.

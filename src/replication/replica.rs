@@ -435,7 +435,7 @@ impl Replica {
 
     async fn context(&self, header: &OpHeader) -> Result<(Ticket, Answer), ReplicaRefusal> {
         let cell = self.cell_of(header).await?;
-        let seen = cell.decide(|stream| stream.seen());
+        let seen = cell.decide(|stream| stream.purge_scope());
         Ok((self.parts.store.barrier(), Answer::Seen(seen)))
     }
 
@@ -456,8 +456,8 @@ impl Replica {
         let rules = |id| settings::reader(&self.parts.catalog, cell.generation, id);
         let (ticket, answer) = cell.decide(|stream| {
             let (answer, changes) = match op {
-                SubscriptionOp::Purge(id, dots) => {
-                    let (count, changes) = stream.purge(version, *id, dots, now_ms)?;
+                SubscriptionOp::Purge(id, scope) => {
+                    let (count, changes) = stream.purge_within(version, *id, scope, now_ms)?;
                     (Answer::Counted(count), changes)
                 }
                 SubscriptionOp::Put(set) => {

@@ -41,6 +41,7 @@ pub use known_keys::Identity;
 pub use lease::{Picked, held_ms};
 pub use load::{Loaded, LoadedReader};
 pub use message_id::MessageId;
+pub use purge::PurgeScope;
 pub use reader::{Mark, Standing};
 pub use repair::{Repaired, Summary};
 pub use sizes::Sizes;

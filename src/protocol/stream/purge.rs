@@ -2,21 +2,90 @@
 
 use super::reader::Reader;
 use super::{Place, Stream, SubscriptionSet, push_once};
-use crate::base::ids::SubscriptionId;
+use crate::base::hlc::Hlc;
+use crate::base::ids::{NodeId, SubscriptionId};
 use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::protocol::lease::Rules;
 use crate::protocol::op::{Change, Closes, ReplicaRefusal};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The messages that a purge settles: those that some replicas had seen when they were asked.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeScope {
+    dots: DotSet,
+    /// The latest stamp that each node has given to a keyed message among them. A key can be used again, so
+    /// its dot alone does not name one message. By node, so that no two clocks are compared.
+    stamps: BTreeMap<NodeId, Hlc>,
+}
+
+impl PurgeScope {
+    /// Adds the messages that another replica has seen.
+    pub fn merge(&mut self, other: &Self) {
+        self.dots.merge(&other.dots);
+        other.stamps.values().for_each(|stamp| self.include(*stamp));
+    }
+
+    /// The scope for another try, from what the replicas report now: without keys that were settled and
+    /// forgotten meanwhile [F1], and with the stamps that the remaining keys have at those replicas.
+    #[must_use]
+    pub fn renewed(&self, now: Self) -> Self {
+        let mut dots = self.dots.numbered();
+        dots.merge(&self.dots.intersection(&now.dots));
+        Self { dots, stamps: now.stamps }
+    }
+
+    fn include(&mut self, stamp: Hlc) {
+        let latest = self.stamps.entry(stamp.node).or_insert(stamp);
+        *latest = stamp.max(*latest);
+    }
+
+    fn includes(&self, stamp: Hlc) -> bool {
+        self.stamps.get(&stamp.node).is_some_and(|latest| stamp <= *latest)
+    }
+}
+
 impl Stream {
+    /// This replica's part of the scope of a purge that begins now.
+    #[must_use]
+    pub fn purge_scope(&self) -> PurgeScope {
+        let mut scope = PurgeScope { dots: self.seen(), stamps: BTreeMap::new() };
+        let stored = self.identities.iter().filter(|(id, _)| self.is_present(Dot::Keyed(*id)));
+        stored.for_each(|(_, identity)| scope.include(identity.hlc));
+        scope
+    }
+
+    /// Settles the messages of a scope for a reader. Returns how many were open.
+    ///
+    /// # Errors
+    /// [`ReplicaRefusal::Sealed`]; [`ReplicaRefusal::NoReader`]; [`ReplicaRefusal::Behind`] if a message is
+    /// missing here, or a key has a later stamp than the scope knows. That may be a new message or a retry of
+    /// the purged one, so this replica can neither settle it nor confirm the purge without it [R31].
+    pub fn purge_within(
+        &mut self,
+        record_version: u64,
+        id: SubscriptionId,
+        scope: &PurgeScope,
+        now_ms: u64,
+    ) -> Result<(u64, Vec<Change>), ReplicaRefusal> {
+        let open = scope.dots.keyed().filter(|key| self.is_open(id, Dot::Keyed(*key)));
+        let has_later =
+            open.filter_map(|key| self.identities.get(key)).any(|own| !scope.includes(own.hlc));
+        if has_later && rule_on(Rule::PurgeSparesLaterSends) {
+            return Err(ReplicaRefusal::Behind);
+        }
+        self.purge(record_version, id, &scope.dots, now_ms)
+    }
+
     /// Settles exactly these dots for a reader, whatever grants exist [R32], in one change: their
     /// rows are removed afterwards, piece by piece, by [`Stream::sweep`]. Returns how many.
     ///
     /// # Errors
     /// [`ReplicaRefusal::Sealed`]; [`ReplicaRefusal::NoReader`].
-    pub fn purge(
+    pub(super) fn purge(
         &mut self,
         record_version: u64,
         id: SubscriptionId,

@@ -5,12 +5,11 @@ use super::settle::Settled;
 use super::wire::{Forwarded, Forwardee};
 use crate::base::hlc::Hlc;
 use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::crdt::context::DotSet;
 use crate::protocol::op::{
     Answer, ReplicaRefusal, Request, SettleAction, SettleItem, SubscriptionOp,
 };
 use crate::protocol::quorum::Tally;
-use crate::protocol::stream::{MessageId, Place};
+use crate::protocol::stream::{MessageId, Place, PurgeScope};
 use crate::replication::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
 use crate::replication::quorum::routing::Route;
 use serde::{Deserialize, Serialize};
@@ -79,11 +78,8 @@ impl Operations {
                 // Repair brings the replica what it lacks within a second or so.
                 Some(ReplicaRefusal::Behind) if stream.life.left() > BEHIND_PAUSE => {
                     tokio::time::sleep(BEHIND_PAUSE).await;
-                    // Leaves out keys that were settled and forgotten meanwhile [F1].
                     let now = self.seen(stream).await.ok_or(ReplicaRefusal::Overloaded)?;
-                    let (numbered, keyed) = (seen.numbered(), seen.intersection(&now));
-                    seen = numbered;
-                    seen.merge(&keyed);
+                    seen = seen.renewed(now);
                 }
                 Some(refusal) if tally.refused() => return Err(refusal),
                 _ => return Ok(None),
@@ -92,11 +88,11 @@ impl Operations {
     }
 
     /// The union of the contexts of a majority.
-    async fn seen(&self, stream: &StreamRef) -> Option<DotSet> {
-        let mut seen = DotSet::new();
+    async fn seen(&self, stream: &StreamRef) -> Option<PurgeScope> {
+        let mut seen = PurgeScope::default();
         let take = |answer| match answer {
-            Answer::Seen(dots) => {
-                seen.merge(&dots);
+            Answer::Seen(scope) => {
+                seen.merge(&scope);
                 true
             }
             _ => false,

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 mod contents;
 mod gate;
 mod healing;
+mod purges;
 mod redrives;
 mod withdrawing;
 

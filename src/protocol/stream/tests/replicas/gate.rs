@@ -1,4 +1,5 @@
 //! The mutation gate: each rule has a schedule that breaks a law when the rule is taken out.
+use super::purges::h39_a_purge_arrives_after_its_key_was_used_again;
 use super::redrives::h28_repair_copies_a_running_lease;
 use super::*;
 use crate::base::rules::{Rule, without};
@@ -16,7 +17,7 @@ const C: u8 = 0b100;
 
 type Schedule = (Rule, &'static str, fn());
 
-const SCHEDULES: [Schedule; 23] = [
+const SCHEDULES: [Schedule; 24] = [
     (
         Rule::ContextNeedsPayload,
         "h13_a_context_comes_without_its_payload",
@@ -95,6 +96,11 @@ const SCHEDULES: [Schedule; 23] = [
         Rule::OnlyHoldersEndLeases,
         "h28_repair_copies_a_running_lease",
         h28_repair_copies_a_running_lease,
+    ),
+    (
+        Rule::PurgeSparesLaterSends,
+        "h39_a_purge_arrives_after_its_key_was_used_again",
+        h39_a_purge_arrives_after_its_key_was_used_again,
     ),
 ];
 
