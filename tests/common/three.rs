@@ -33,7 +33,7 @@ use tertulia::protocol::op::{
 use tertulia::protocol::record::{
     Ending, Filter, Kind, Queue, QueueConfig, RecordKey, State, Topic, Value,
 };
-use tertulia::protocol::stream::{MessageId, Place, SubscriptionSet};
+use tertulia::protocol::stream::{Loaded, MessageId, Place, Stream, StreamKind, SubscriptionSet};
 use tertulia::replication::Replication;
 use tertulia::replication::maintenance::Maintenance;
 use tertulia::replication::maintenance::links::{Link as Road, Tells};
@@ -54,7 +54,7 @@ use tertulia::replication::repair::{RepairAnswer, RepairRequest, Repairer};
 use tertulia::replication::replica::damaged::Damaged;
 use tertulia::replication::replica::stream_cell::Side;
 use tertulia::replication::replica::timers::Timers;
-use tertulia::replication::replica::{Replica, ReplicaParts};
+use tertulia::replication::replica::{Replica, ReplicaParts, settings};
 use tertulia::replication::server::{forward_handler, repair_handler, replica_handler};
 use tertulia::rpc;
 use tertulia::security::keys::{ClusterSecret, DataKey, Keys};
@@ -618,6 +618,17 @@ impl Three {
         let count = self.damage_in(node, table).await;
         self.0.members[node].replica.forget(STREAM);
         count > 0
+    }
+
+    /// Puts a replica into the state in which it loads a queue whose message rows have lost their names.
+    pub async fn lose_names(&self, node: usize) {
+        let replica = &self.0.members[node].replica;
+        let rules = settings::of_queue(&tertulia::broker::objects::queues::DEFAULTS);
+        replica.cell(STREAM).await.unwrap().decide(|stream| {
+            let loaded = Loaded { meta: stream.meta(), is_suspect: true, ..Loaded::default() };
+            *stream =
+                Stream::load((replica.node(), Boot(1)), StreamKind::Queue, loaded, 0, &|_| rules);
+        });
     }
 
     /// Lets a node renew its damaged streams. Returns whether none is left.

@@ -43,13 +43,22 @@ struct Lacking {
     fates: BTreeMap<SubscriptionId, DotSet>,
 }
 
+/// The state of the copy that a replica has caught up with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PeerCopy {
+    /// The peer knows of every message that it has stored.
+    Whole,
+    /// The peer may have lost messages, and cannot tell which [R13].
+    Suspect,
+}
+
 impl Repairer {
     /// Takes in from a peer all that this node's replica lacks of a stream.
     ///
     /// # Errors
     /// [`RepairError`]; what was taken in before it stays.
     pub async fn catch_up(&self, stream: &StreamRef, peer: NodeId) -> Result<(), RepairError> {
-        self.take_in_from(stream, peer, false).await
+        self.take_in_from(stream, peer, false).await.map(drop)
     }
 
     /// Like [`Repairer::catch_up`], but without messages that are just being sent to this node, or pulled
@@ -62,15 +71,16 @@ impl Repairer {
         stream: &StreamRef,
         peer: NodeId,
     ) -> Result<(), RepairError> {
-        self.take_in_from(stream, peer, true).await
+        self.take_in_from(stream, peer, true).await.map(drop)
     }
 
-    async fn take_in_from(
+    /// Takes in what a peer knows, and returns how far the peer can be relied on.
+    pub(super) async fn take_in_from(
         &self,
         stream: &StreamRef,
         peer: NodeId,
         is_calm: bool,
-    ) -> Result<(), RepairError> {
+    ) -> Result<PeerCopy, RepairError> {
         let replica = &self.replica;
         let generation = stream.generation;
         let cell = replica.cell(generation).await?;
@@ -123,7 +133,8 @@ impl Repairer {
         for (reader, dots) in lacking.fates {
             self.learn_fates(&cell, peer, reader, dots).await?;
         }
-        refused.map_or(Ok(()), Err)
+        let copy = if theirs.is_suspect { PeerCopy::Suspect } else { PeerCopy::Whole };
+        refused.map_or(Ok(copy), Err)
     }
 }
 

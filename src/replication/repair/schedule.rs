@@ -2,6 +2,7 @@
 //! their slots differ, and before a receiver is told that a queue is empty.
 
 use super::Repairer;
+use super::pull::PeerCopy;
 use super::{RepairAnswer, RepairRequest};
 use crate::base::ids::NodeId;
 use crate::base::limits::{COMPARE_PERIOD, COMPARE_SLOTS_PERIOD, COMPARE_STREAMS_MAX};
@@ -12,6 +13,7 @@ use crate::telemetry::roster::{Roster, Worker};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -153,7 +155,8 @@ impl Repairer {
     }
 
     /// Compares a stream with a read quorum of its replicas, so that no message that a majority has can be
-    /// missed.
+    /// missed. A peer that cannot tell which messages it lost does not count for the quorum [R13]; but if all
+    /// peers have answered, there is nothing more to find.
     ///
     /// Returns whether it succeeded.
     pub(in crate::replication) async fn confirm(&self, stream: &StreamRef, began: Instant) -> bool {
@@ -161,8 +164,14 @@ impl Repairer {
             return true;
         }
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
-        let ask = |peer| async move { self.catch_up(stream, peer).await.is_ok() };
+        let failed = &AtomicBool::new(false);
+        let ask = |peer| async move {
+            let copy = self.take_in_from(stream, peer, false).await;
+            failed.fetch_or(copy.is_err(), Ordering::Relaxed);
+            copy == Ok(PeerCopy::Whole)
+        };
         self.ask_covering(stream, &cell.confirmed, began, ask).await
+            || !failed.load(Ordering::Relaxed)
     }
 
     /// Asks every replica of a stream, this node included. `None` unless all of them answer.

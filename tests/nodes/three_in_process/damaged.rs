@@ -5,6 +5,7 @@ use std::time::Duration;
 use tertulia::base::limits::OPERATION_TIME;
 use tertulia::crdt::dot::{Dot, KeyedId};
 use tertulia::protocol::op::{ReleaseOutcome, SettleAction};
+use tertulia::replication::operations::receive::ReceiveError;
 use tertulia::replication::operations::send::{Outgoing, Stored};
 use tertulia::store::Table;
 
@@ -86,4 +87,21 @@ async fn g19_a_full_disk_stops_nothing() {
     }
     assert_eq!(got, 4);
     three.fill(dispatcher, false);
+}
+
+/// A message is stored at two replicas. One has lost it, the other is away: the queue is not empty.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_f27_a_peer_that_cannot_tell_what_it_lost_does_not_confirm_an_empty_queue() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.kill(a);
+    three.send_at(b, Outgoing::plain(content("one")), true).await;
+    three.revive(a).await;
+    three.lose_names(b).await;
+    three.kill(c);
+    assert_eq!(three.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
+    // When all replicas answer and none has the message, the queue does not stay unavailable.
+    three.revive(c).await;
+    three.lose_names(c).await;
+    assert!(three.receive_at(a, 1, LEASE_MS).await.unwrap().is_empty());
 }
