@@ -243,7 +243,7 @@ impl Stream {
         self.are_settled(&ids)
     }
 
-    /// Whether repair must not bring a keyed message for now.
+    /// Whether neither repair nor a lease request may bring a keyed message for now.
     pub(super) fn is_denied(&self, id: KeyedId, hlc: Hlc, now_ms: u64) -> bool {
         self.denied.get(id, now_ms).is_some_and(|denied| !self.is_later(hlc, denied))
     }

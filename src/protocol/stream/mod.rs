@@ -138,7 +138,7 @@ pub struct Stream {
     context: DotSet,
     /// Every keyed dot that is remembered.
     identities: Identities,
-    /// Keyed dots that repair must not bring for now.
+    /// Keyed dots that neither repair nor a lease request may bring for now.
     denied: Denied,
     seal: Option<Seal>,
     set: Arc<SubscriptionSet>,

@@ -224,9 +224,7 @@ impl Stream {
                 continue;
             }
             let is_news = match dot {
-                Dot::Keyed(id) => {
-                    self.may_take(id, header.hlc) && !self.is_denied(id, header.hlc, now_ms)
-                }
+                Dot::Keyed(id) => self.may_take(id, header.hlc),
                 _ => !self.is_known(dot),
             };
             if self.fill_hole(envelope, (*age_ms, now_ms), &mut changes) || !is_news {

@@ -154,6 +154,12 @@ impl Stream {
         if self.fill_hole(envelope, (age_ms, now_ms), changes) {
             return;
         }
+        // This replica has reported the message as over: the others may have forgotten its key [F1].
+        if let Dot::Keyed(id) = envelope.header.dot
+            && self.is_denied(id, envelope.header.hlc, now_ms)
+        {
+            return;
+        }
         // A known message was stored here before, unless this is a later one under the same key.
         if let Dot::Keyed(id) = envelope.header.dot
             && self

@@ -457,3 +457,27 @@ fn f1_what_is_sent_by_a_purged_key_during_the_sweep_is_there_after_a_restart() {
     a.restart(Boot(2), later_ms);
     assert_eq!(a.stream.count(), 1);
 }
+
+/// A lease request with the payload is still on its way when the other replicas forget the settled message.
+#[test]
+fn f1_a_late_lease_request_does_not_bring_back_a_message_that_was_reported_as_over() {
+    let mut bench = Bench::new();
+    bench.stream.remember_for(BOUNDS.dedup_ms);
+    let envelope = envelope(Dot::Keyed(KeyedId([7; 16])), 1);
+    let place = (envelope.header.hlc, envelope.header.dot);
+    assert_eq!(bench.stream.are_over(&[place], 5_000), [true]);
+    let late = LeaseOp {
+        header: header(1),
+        reader: Q,
+        requester: RequesterId([8; 16]),
+        holder: "bob".into(),
+        purpose: Purpose::Deliver,
+        counter: 1,
+        duration_ms: 1_000,
+        dots: vec![LeaseDot { envelope: Some(envelope), ..LeaseDot::bare(place) }],
+        failures: Vec::new(),
+    };
+    let (votes, _) = bench.stream.lease(&late, 6_000, 6_000).unwrap();
+    assert_eq!(votes, [LeaseVote::NeedsPayload]);
+    assert!(!bench.stream.is_known(place.1));
+}
