@@ -616,8 +616,13 @@ impl Three {
     /// Damages a table on a node's disk and unloads the stream. Returns whether the table had any rows.
     pub async fn read_damaged(&self, node: usize, table: Table) -> bool {
         let count = self.damage_in(node, table).await;
-        self.0.members[node].replica.forget(STREAM);
+        self.unload(node);
         count > 0
+    }
+
+    /// Drops the stream from a node's memory: the next request loads it from the disk.
+    pub fn unload(&self, node: usize) {
+        self.0.members[node].replica.forget(STREAM);
     }
 
     /// Puts a replica into the state in which it loads a queue whose message rows have lost their names.

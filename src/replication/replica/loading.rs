@@ -43,7 +43,7 @@ impl Replica {
         generation: Generation,
     ) -> Result<(Stream, u64), ReplicaRefusal> {
         let store = self.parts.store.clone();
-        let (kind, _) = self.bounds(generation).ok_or(ReplicaRefusal::Sealed)?;
+        let (kind, bounds) = self.bounds(generation).ok_or(ReplicaRefusal::Sealed)?;
         // The stream may have been in memory before: what it decided then must be on the disk before it is
         // read.
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
@@ -56,6 +56,7 @@ impl Replica {
         let me = (self.parts.node, self.parts.boot);
         let rules = |id| settings::reader(&self.parts.catalog, generation, id);
         let mut stream = Stream::load(me, kind, loaded, now_ms, &rules);
+        stream.remember_for(bounds.dedup_ms);
         stream.has_drawn(self.loaded.drawn(generation));
         Ok((stream, now_ms))
     }

@@ -1,6 +1,7 @@
 //! Two contents race for one key: a vote is about one of them, never about the name alone.
 
 use super::{LEASE_MS, Three, content, keyed};
+use std::time::Duration;
 use tertulia::protocol::op::{ReplicaRefusal, SettleAction};
 use tertulia::protocol::stream::MessageId;
 use tertulia::replication::operations::send::Stored;
@@ -96,4 +97,20 @@ async fn f1_an_earlier_message_by_a_key_is_no_copy_of_the_next() {
     three.revive(1).await;
     let again = three.send_at(0, keyed("k", "one"), false).await;
     assert!(matches!(again, Stored::Done { .. }), "{again:?}");
+}
+
+/// Only the deduplication window tells a replica that a repeated acknowledgement is about an earlier message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f1_a_stream_that_was_just_loaded_tells_two_messages_under_one_key_apart() {
+    let three = Three::remembering(3, 1).await;
+    three.kill(2);
+    three.send_at(0, keyed("k", "one"), false).await;
+    let ack = three.receive(1, LEASE_MS).await.unwrap()[0].lease.item(SettleAction::Ack);
+    assert_eq!(three.settle(ack, false).await, Settled::Done);
+    three.pass(Duration::from_secs(5));
+    three.send_at(0, keyed("k", "two"), false).await;
+    three.unload(0);
+    three.unload(1);
+    assert_eq!(three.settle(ack, false).await, Settled::Done);
+    assert_eq!((three.count(0).await, three.count(1).await), (1, 1));
 }
