@@ -666,6 +666,12 @@ impl Three {
         cell.decide(|stream| stream.note_hole(place))
     }
 
+    /// How many messages are under lease at one replica.
+    pub async fn leased(&self, node: usize) -> usize {
+        let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+        cell.decide(|stream| stream.in_flight(SubscriptionId::QUEUE))
+    }
+
     /// How many holes a node has.
     pub async fn holes(&self, node: usize) -> usize {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();

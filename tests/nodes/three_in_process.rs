@@ -300,6 +300,24 @@ fn place_of(stored: &Stored) -> Place {
     }
 }
 
+/// Only the dispatcher grants the lease. The client leaves while the dispatcher asks the refusing replica
+/// for its leases. On one thread that question cannot be answered before the client has left.
+#[tokio::test]
+async fn r25_a_grant_of_a_minority_is_withdrawn_when_the_client_leaves() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    let place = place_of(&three.send("one", true).await);
+    three.kill(c);
+    three.lease_only_at(b, place, LEASE_MS).await;
+    tokio::select! {
+        biased;
+        () = three.compared_between(a, b) => {}
+        got = three.receive_at(a, 1, LEASE_MS) => panic!("the receive has ended: {got:?}"),
+    }
+    let is_free = async || three.leased(a).await == 0;
+    eventually("the grant is withdrawn", Duration::from_secs(10), is_free).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_whoever_counts_no_message_stores_none_later() {
     let three = Three::start().await;

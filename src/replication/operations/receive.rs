@@ -437,12 +437,16 @@ impl Operations {
             if tallies[i].reached() && delivery.lease.runs_at(now_ms) {
                 won.push(delivery)
             } else {
-                lost.push(delivery.lease)
+                lost.push(delivery)
             }
         }
         granted.deliveries = won;
+        // Dropping this withdraws the lost leases, also if the client leaves during `heed` [R25].
+        let (operations, reader) = (self.clone(), granted.reader);
+        let lost =
+            Granted { operations, stream: asked, reader, deliveries: lost, is_repeat: false };
         self.heed(&granted, heard).await;
-        self.withdraw(&granted.stream, granted.reader, lost);
+        drop(lost);
         if answers.reached() { Ok(granted) } else { Err(ReceiveError::NoQuorum) }
     }
 }
