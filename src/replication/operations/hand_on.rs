@@ -49,6 +49,10 @@ impl Operations {
         Err(ReplicaRefusal::Overloaded)
     }
 
+    /// Has the first of `nodes` that is able to do so run a send.
+    ///
+    /// # Errors
+    /// None of them was able, and nothing is stored: another replica may run the send.
     pub(in crate::replication) async fn hand_on_store(
         &self,
         nodes: Vec<NodeId>,
@@ -56,8 +60,8 @@ impl Operations {
         sender: &Sender,
         messages: &[Outgoing],
         all_copies: bool,
-    ) -> Vec<Stored> {
-        let all = |stored: Stored| vec![stored; messages.len()];
+    ) -> Result<Vec<Stored>, ReplicaRefusal> {
+        let all = |stored: Stored| Ok(vec![stored; messages.len()]);
         let mut refusal = ReplicaRefusal::Overloaded;
         for node in nodes {
             let operation =
@@ -72,7 +76,7 @@ impl Operations {
                     }
                     let is_full = |it: &Stored| *it == Stored::NotStored(ReplicaRefusal::DiskFull);
                     if !stored.iter().all(is_full) {
-                        return stored;
+                        return Ok(stored);
                     }
                     refusal = ReplicaRefusal::DiskFull;
                 }
@@ -81,7 +85,7 @@ impl Operations {
                 Ok(_) | Err(CallError::Lost) => return all(Stored::Unknown),
             }
         }
-        all(Stored::NotStored(refusal))
+        Err(refusal)
     }
 
     /// Has the dispatcher lease messages. `None`: none of `nodes` can be reached.

@@ -190,19 +190,15 @@ impl Operations {
             true => self.coordinator.to_dispatcher(stream),
             false => self.coordinator.to_replica(stream),
         };
-        match road {
-            Route::Here => self.store_here(stream, sender, messages, all_copies).await,
-            Route::There(nodes) => {
-                let there = self.hand_on_store(nodes, stream, sender, &messages, all_copies).await;
-                // Their disks may have filled up just now.
-                let is_full =
-                    there.iter().all(|it| *it == Stored::NotStored(ReplicaRefusal::DiskFull));
-                match is_full && self.coordinator.is_replica(stream) {
-                    true => self.store_here(stream, sender, messages, all_copies).await,
-                    false => there,
-                }
+        if let Route::There(nodes) = road {
+            match self.hand_on_store(nodes, stream, sender, &messages, all_copies).await {
+                Ok(stored) => return stored,
+                // Their copies may be damaged, or their disks full: this replica takes over.
+                Err(_) if self.coordinator.is_replica(stream) && !stream.life.left().is_zero() => {}
+                Err(refusal) => return vec![Stored::NotStored(refusal); messages.len()],
             }
         }
+        self.store_here(stream, sender, messages, all_copies).await
     }
 
     pub(in crate::replication) async fn store_here(

@@ -105,3 +105,16 @@ async fn r13_f27_a_peer_that_cannot_tell_what_it_lost_does_not_confirm_an_empty_
     three.lose_names(c).await;
     assert!(three.receive_at(a, 1, LEASE_MS).await.unwrap().is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_grouped_sends_go_on_while_the_copy_of_the_dispatcher_is_damaged() {
+    let three = Three::start().await;
+    three.send("before", true).await;
+    assert!(three.read_damaged(three.sides().0[0], Table::Streams).await);
+    let mut message = Outgoing::plain(content("next"));
+    message.content.group = Some("g".into());
+    for node in 0..3 {
+        let sent = three.send_at(node, message.clone(), false).await;
+        assert!(matches!(sent, Stored::Done { .. }), "at {node}: {sent:?}");
+    }
+}
