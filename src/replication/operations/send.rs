@@ -89,6 +89,16 @@ pub enum Stored {
     Unknown,
 }
 
+impl Stored {
+    /// The outcome after one more round, which cannot undo what this round has or may have stored [R30].
+    fn followed_by(self, next: Self) -> Self {
+        match (&self, &next) {
+            (Self::Done { .. }, _) | (Self::Unknown, Self::NotStored(_)) => self,
+            _ => next,
+        }
+    }
+}
+
 /// One message while replicas are asked.
 struct Sent {
     id: MessageId,
@@ -380,12 +390,8 @@ impl Operations {
             let again = self.count_once(&stream, request, (own.clone(), false), local, all_copies);
             let (next, moves_on) = again.await;
             has_moved = moves_on;
-            for (stored, next) in stored.iter_mut().zip(next) {
-                // What may be stored since the first round is not undone by a refusal now.
-                if !matches!((&*stored, &next), (Stored::Unknown, Stored::NotStored(_))) {
-                    *stored = next;
-                }
-            }
+            stored =
+                stored.into_iter().zip(next).map(|(first, next)| first.followed_by(next)).collect();
         }
         stored
     }
@@ -466,5 +472,23 @@ impl Operations {
         let size = (WriteClass::Reserve, ROW_BYTES);
         // If it cannot be written the next send meets it again.
         let _ = replica.take_in(&cell, size, |state, _| ((), state.mint_above(number))).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crdt::dot::KeyedId;
+
+    #[test]
+    fn r30_a_second_round_does_not_take_back_what_the_first_one_stored() {
+        let id = MessageId::Keyed(Dot::Keyed(KeyedId([7; 16])));
+        let done = Stored::Done { id, copies: 2, is_duplicate: false, matched: 0, is_here: true };
+        let rising = [Stored::NotStored(ReplicaRefusal::ViewChanged), Stored::Unknown, done];
+        for (i, first) in rising.iter().enumerate() {
+            for (j, next) in rising.iter().enumerate() {
+                assert_eq!(first.clone().followed_by(next.clone()), rising[i.max(j)]);
+            }
+        }
     }
 }
