@@ -39,6 +39,24 @@ async fn g1_all_three_alive_a_send_is_on_a_majority_and_with_all_on_three() {
     assert!(matches!(&stored, Stored::Done { copies: 3, .. }), "{stored:?}");
 }
 
+/// The second copy is confirmed after the five seconds that `durability=all` waits for the third.
+#[tokio::test]
+async fn g1_a_send_that_asks_for_all_copies_waits_for_a_slow_majority() {
+    let three = Three::start().await;
+    three.hold(1);
+    three.hold(2);
+    let answering_late = async {
+        three.asked(1).await;
+        // The clock is paused, so it jumps from timer to timer.
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_millis(5_010)).await;
+        tokio::time::resume();
+        three.let_go(1);
+    };
+    let (stored, ()) = tokio::join!(three.send("one", true), answering_late);
+    assert!(matches!(stored, Stored::Done { copies: 2, .. }), "{stored:?}");
+}
+
 /// The acknowledgement reached no majority: another client may still get the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f12_what_may_not_be_settled_is_not_handed_out_as_settled() {

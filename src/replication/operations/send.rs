@@ -24,6 +24,7 @@ use std::borrow::Cow;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// How long `durability=all` waits for the copies beyond the majority.
 const ALL_COPIES_TIME: Duration = Duration::from_secs(5);
@@ -425,6 +426,7 @@ impl Operations {
             rule_on(Rule::NumbersComeFromTheirNode)
                 && number > self.replica.minted(stream.generation)
         };
+        let certain = Notify::new();
         let counting =
             self.coordinator.ask(stream, request.clone(), None, local, |node, answer| {
                 for (i, sent) in sent.iter_mut().enumerate() {
@@ -446,15 +448,16 @@ impl Operations {
                         Ok(_) | Err(CallError::Lost) => sent.lost(node),
                     }
                 }
-                let is_certain =
-                    |sent: &Sent| sent.is_certain() && (!all_copies || sent.tally.complete());
-                sent.iter().all(is_certain)
+                let is_certain = sent.iter().all(Sent::is_certain);
+                if is_certain && all_copies {
+                    certain.notify_one();
+                }
+                is_certain && (!all_copies || sent.iter().all(|sent| sent.tally.complete()))
             });
-        if all_copies {
-            // What a majority has is safe, however long the others take.
-            let _ = tokio::time::timeout(ALL_COPIES_TIME, counting).await;
-        } else {
-            counting.await;
+        tokio::select! {
+            biased;
+            () = counting => {}
+            () = give_up_on_copies(&certain), if all_copies => {}
         }
         if beyond > 0 {
             self.mint_above(stream, beyond).await;
@@ -473,6 +476,13 @@ impl Operations {
         // If it cannot be written the next send meets it again.
         let _ = replica.take_in(&cell, size, |state, _| ((), state.mint_above(number))).await;
     }
+}
+
+/// Ends the wait for all copies, but not before the outcome is `certain`: the majority has until the
+/// deadline, as in any send.
+async fn give_up_on_copies(certain: &Notify) {
+    tokio::time::sleep(ALL_COPIES_TIME).await;
+    certain.notified().await;
 }
 
 #[cfg(test)]
