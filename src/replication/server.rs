@@ -32,7 +32,11 @@ impl Operations {
 
     /// The stream as this node knows it. Refused as `Behind`, so that another node is asked, when the caller
     /// knows a newer record [F20], or the copy here is missing or damaged.
-    async fn targeted(&self, target: Target, life: Deadline) -> Result<StreamRef, ReplicaRefusal> {
+    async fn targeted(
+        &self,
+        target: Target,
+        deadline: Deadline,
+    ) -> Result<StreamRef, ReplicaRefusal> {
         let stream = self.coordinator.stream_of(target.generation).ok_or(ReplicaRefusal::Behind)?;
         self.coordinator.touch(&stream).await;
         let is_here = self.coordinator.is_replica(&stream);
@@ -41,17 +45,17 @@ impl Operations {
         if is_older || !is_here {
             return Err(ReplicaRefusal::Behind);
         }
-        Ok(StreamRef { life, ..stream })
+        Ok(StreamRef { deadline, ..stream })
     }
 
     async fn try_run(
         self: &Arc<Self>,
         operation: Forwarded,
-        life: Deadline,
+        deadline: Deadline,
     ) -> Result<Forwardee, ReplicaRefusal> {
         Ok(match operation {
             Forwarded::Store(target, sender, messages, all) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 let stored = self.store_here(&stream, &sender, messages, all).await;
                 // The node that handed this on has no copy of the messages, so this one forwards them along
                 // links.
@@ -65,7 +69,7 @@ impl Operations {
                 Forwardee::Stored(stored)
             }
             Forwarded::Receive(target, wanted, requester) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 let received = self.receive_here(&stream, &wanted, requester).await;
                 let is_stuck =
                     matches!(received, Err(ReceiveError::NoQuorum | ReceiveError::Refused(_)));
@@ -77,29 +81,29 @@ impl Operations {
                 Forwardee::Received(received.map(Granted::hand_over))
             }
             Forwarded::Watch(target, reader, side) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 let listening = self.listen(&stream, reader, side).await?;
                 let _ = tokio::time::timeout(WATCH_TIME, listening.bell().notified()).await;
                 Forwardee::Watched
             }
             Forwarded::Browse(target, reader, browse, retention_ms) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 Forwardee::Browsed(self.browse(&stream, reader, browse, retention_ms).await?)
             }
             Forwarded::Find(target, reader, id, retention_ms) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 Forwardee::Found(self.find(&stream, reader, id, retention_ms).await?.map(Box::new))
             }
             Forwarded::Redrive(target, reader, max) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 Forwardee::Redriven(self.redrive(&stream, reader, max).await?)
             }
             Forwarded::Stats(target, reader) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 Forwardee::Counted(self.count_here(&stream, reader).await?)
             }
             Forwarded::Adopt(target, reader, filter) => {
-                let stream = self.targeted(target, life).await?;
+                let stream = self.targeted(target, deadline).await?;
                 Forwardee::Adopted(self.adopt_kept(&stream, reader, &filter).await?)
             }
         })

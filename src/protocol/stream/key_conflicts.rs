@@ -22,11 +22,11 @@ use std::collections::{BTreeMap, BTreeSet};
 const NONE: [u8; 32] = [0xff; 32];
 
 /// The content that each replica reports under a name; `None`: it has none.
-type Told = BTreeMap<NodeId, Option<[u8; 32]>>;
+type ContentByReplica = BTreeMap<NodeId, Option<[u8; 32]>>;
 
 /// The content that is to stay under a name, if the reports of the replicas decide it.
 #[must_use]
-pub fn decided_content(view: &View, told: &Told) -> Option<[u8; 32]> {
+pub fn decided_content(view: &View, told: &ContentByReplica) -> Option<[u8; 32]> {
     let has_one = |node: &NodeId| told.get(node).is_some_and(Option::is_some);
     let all_have_one = || view.replicas().iter().all(has_one).then_some(NONE);
     majority_content(view, told).or_else(all_have_one)
@@ -34,7 +34,7 @@ pub fn decided_content(view: &View, told: &Told) -> Option<[u8; 32]> {
 
 /// Which content a majority of the replicas has under a name.
 #[must_use]
-pub fn majority_content(view: &View, told: &Told) -> Option<[u8; 32]> {
+pub fn majority_content(view: &View, told: &ContentByReplica) -> Option<[u8; 32]> {
     let mut of: BTreeMap<[u8; 32], BTreeSet<NodeId>> = BTreeMap::new();
     for (node, content) in told {
         if let Some(content) = content {

@@ -123,7 +123,7 @@ impl Maintenance {
             let places = left.iter().map(|((place, _), _)| *place).collect();
             // As much as fits into memory at once.
             let found = self.operations.read(&link.source, places, RECEIVE_BYTES_MAX).await;
-            if found.is_empty() || link.source.life.left().is_zero() {
+            if found.is_empty() || link.source.deadline.left().is_zero() {
                 result = Err(ReplicaRefusal::Overloaded);
                 break;
             }
@@ -210,7 +210,7 @@ impl Maintenance {
             let told = self.store_copies_together(link, some).await;
             if !told.iter().all(is_refused) {
                 stored.extend(told);
-            } else if some.len() > 1 && !link.target.life.left().is_zero() {
+            } else if some.len() > 1 && !link.target.deadline.left().is_zero() {
                 at_once = some.len() / 2;
             } else {
                 // What comes later must not overtake it.

@@ -291,7 +291,7 @@ impl Operations {
         self.coordinator.touch(stream).await;
         if let Route::There(nodes) = self.coordinator.to_replica(stream) {
             let operation = Forwarded::Browse(stream.target(), reader, browse, retention_ms);
-            return match self.hand_on_repeatable(nodes, stream.life, operation).await? {
+            return match self.hand_on_repeatable(nodes, stream.deadline, operation).await? {
                 Forwardee::Browsed(browsed) => Ok(browsed),
                 _ => Err(ReplicaRefusal::Overloaded),
             };
@@ -371,7 +371,7 @@ impl Operations {
         self.coordinator.touch(stream).await;
         if let Route::There(nodes) = self.coordinator.to_replica(stream) {
             let operation = Forwarded::Find(stream.target(), reader, id, retention_ms);
-            return match self.hand_on_repeatable(nodes, stream.life, operation).await? {
+            return match self.hand_on_repeatable(nodes, stream.deadline, operation).await? {
                 Forwardee::Found(seen) => Ok(seen.map(|seen| *seen)),
                 _ => Err(ReplicaRefusal::Overloaded),
             };

@@ -23,11 +23,11 @@ impl Operations {
         &self,
         node: NodeId,
         operation: Forwarded,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Forwardee, CallError> {
         let peer = self.coordinator.peers().get(node).ok_or(CallError::NotAsked)?;
         let body = postcard::to_stdvec(&operation).map_err(|_| CallError::NotAsked)?;
-        let done = peer.ask(FORWARD_CALL, body.into(), deadline).await?;
+        let done = peer.ask(FORWARD_CALL, body.into(), timeout).await?;
         postcard::from_bytes(&done).map_err(|_| CallError::Lost)
     }
 
@@ -35,11 +35,11 @@ impl Operations {
     pub(in crate::replication) async fn hand_on_repeatable(
         &self,
         nodes: Vec<NodeId>,
-        life: Deadline,
+        deadline: Deadline,
         operation: Forwarded,
     ) -> Result<Forwardee, ReplicaRefusal> {
         for node in nodes {
-            let time = life.left().min(operation.time());
+            let time = deadline.left().min(operation.time());
             match self.hand_on(node, operation.clone(), time).await {
                 Ok(Forwardee::Refused(ReplicaRefusal::Behind)) | Err(_) => {}
                 Ok(Forwardee::Refused(refusal)) => return Err(refusal),
@@ -66,7 +66,7 @@ impl Operations {
         for node in nodes {
             let operation =
                 Forwarded::Store(stream.target(), sender.clone(), messages.to_vec(), all_copies);
-            match self.hand_on(node, operation, stream.life.left()).await {
+            match self.hand_on(node, operation, stream.deadline.left()).await {
                 Ok(Forwardee::Stored(mut stored)) if stored.len() == messages.len() => {
                     // The node that ran it has a copy. This one has one only if the Store reaches it.
                     for stored in &mut stored {
@@ -101,7 +101,7 @@ impl Operations {
             let requester = self.requester(wanted);
             let operation = Forwarded::Receive(stream.target(), wanted.clone(), requester);
             let mut unanswered = Unanswered::of(self, stream, wanted, requester);
-            let time = stream.life.left().min(DISPATCH_TIME);
+            let time = stream.deadline.left().min(DISPATCH_TIME);
             let answer = self.hand_on(node, operation, time).await;
             if !matches!(answer, Err(CallError::Lost)) {
                 unanswered.is_answered();

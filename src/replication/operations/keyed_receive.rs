@@ -138,7 +138,7 @@ impl Operations {
                 return;
             }
             let pulling = self.repairer.catch_up(stream, peer);
-            let _ = tokio::time::timeout(stream.life.left() / 2, pulling).await;
+            let _ = tokio::time::timeout(stream.deadline.left() / 2, pulling).await;
         }
     }
 }

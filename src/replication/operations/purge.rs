@@ -76,7 +76,7 @@ impl Operations {
             match refusal {
                 _ if tally.reached() => return Ok(Some(count)),
                 // Repair brings the replica what it lacks within a second or so.
-                Some(ReplicaRefusal::Behind) if stream.life.left() > BEHIND_PAUSE => {
+                Some(ReplicaRefusal::Behind) if stream.deadline.left() > BEHIND_PAUSE => {
                     tokio::time::sleep(BEHIND_PAUSE).await;
                     let now = self.seen(stream).await.ok_or(ReplicaRefusal::Overloaded)?;
                     seen = seen.renewed(now);
@@ -163,7 +163,7 @@ impl Operations {
         self.coordinator.touch(stream).await;
         if let Route::There(nodes) = self.coordinator.to_dispatcher(stream) {
             let operation = Forwarded::Redrive(stream.target(), reader, max);
-            match self.hand_on_repeatable(nodes, stream.life, operation).await {
+            match self.hand_on_repeatable(nodes, stream.deadline, operation).await {
                 Ok(Forwardee::Redriven(redriven)) => return Ok(redriven),
                 // The dispatcher is gone, which was not noticed yet: this replica takes over.
                 Ok(_) | Err(ReplicaRefusal::Overloaded) if self.coordinator.is_replica(stream) => {}

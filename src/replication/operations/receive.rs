@@ -235,7 +235,7 @@ impl Operations {
             return Ok(self.nothing(stream, wanted));
         }
         loop {
-            if stream.life.left().is_zero() {
+            if stream.deadline.left().is_zero() {
                 return Err(ReceiveError::NoQuorum);
             }
             let renewed = self.coordinator.renewed(stream);

@@ -205,7 +205,9 @@ impl Operations {
             match self.hand_on_store(nodes, stream, sender, &messages, all_copies).await {
                 Ok(stored) => return stored,
                 // Their copies may be damaged, or their disks full: this replica takes over.
-                Err(_) if self.coordinator.is_replica(stream) && !stream.life.left().is_zero() => {}
+                Err(_)
+                    if self.coordinator.is_replica(stream) && !stream.deadline.left().is_zero() => {
+                }
                 Err(refusal) => return vec![Stored::NotStored(refusal); messages.len()],
             }
         }
@@ -225,7 +227,7 @@ impl Operations {
             Err(ReplicaRefusal::Full | ReplicaRefusal::TooManyKeys) if messages.len() > 1 => {
                 let mut each = Vec::with_capacity(messages.len());
                 for message in messages.chunks(1) {
-                    let alone = match stream.life.left().is_zero() {
+                    let alone = match stream.deadline.left().is_zero() {
                         true => Err(ReplicaRefusal::Overloaded),
                         false => self.store_together(stream, sender, message, all_copies).await,
                     };
@@ -382,7 +384,7 @@ impl Operations {
         let (mut stored, mut has_moved) =
             self.count_once(stream, asked, (own.clone(), true), local, all_copies).await;
         let mut stream = Cow::Borrowed(stream);
-        while has_moved && !stream.life.left().is_zero() {
+        while has_moved && !stream.deadline.left().is_zero() {
             let Some(later) = self.coordinator.later_view(&stream).await else { break };
             stream = Cow::Owned(later);
             let op = StoreOp { header: stream.header(), ..op.clone() };

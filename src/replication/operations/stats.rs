@@ -87,7 +87,7 @@ impl Operations {
                 return self.count_here(stream, reader).await;
             }
             let operation = Forwarded::Stats(stream.target(), reader);
-            match self.hand_on(node, operation, stream.life.left().min(COUNT_TIME)).await {
+            match self.hand_on(node, operation, stream.deadline.left().min(COUNT_TIME)).await {
                 Ok(Forwardee::Counted(stats)) => Ok(stats),
                 Ok(Forwardee::Refused(refusal)) => Err(refusal),
                 _ => Err(ReplicaRefusal::Overloaded),

@@ -74,7 +74,7 @@ impl Operations {
         self.coordinator.touch(stream).await;
         if let Route::There(nodes) = self.coordinator.to_replica(stream) {
             let operation = Forwarded::Adopt(stream.target(), id, filter.clone());
-            return match self.hand_on_repeatable(nodes, stream.life, operation).await? {
+            return match self.hand_on_repeatable(nodes, stream.deadline, operation).await? {
                 Forwardee::Adopted(has_any) => Ok(has_any),
                 _ => Err(ReplicaRefusal::Overloaded),
             };
@@ -167,7 +167,7 @@ impl Operations {
                 Ok(true) => return Ok(()),
                 Ok(false) => return Err(ReplicaRefusal::Overloaded),
                 // Repair brings the replica what it lacks within a second or so.
-                Err(ReplicaRefusal::Behind) if stream.life.left() > BEHIND_PAUSE => {
+                Err(ReplicaRefusal::Behind) if stream.deadline.left() > BEHIND_PAUSE => {
                     tokio::time::sleep(BEHIND_PAUSE).await;
                     // Leaves out messages that were settled meanwhile: those do not come any more.
                     let cell = self.replica.cell(stream.generation).await?;

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 /// What one replica answered.
-pub(in crate::replication) type Told = (NodeId, Result<Answer, CallError>);
+pub(in crate::replication) type NodeAnswer = (NodeId, Result<Answer, CallError>);
 
 #[derive(Default)]
 struct State {
-    told: Vec<Told>,
+    told: Vec<NodeAnswer>,
     /// How many answers are missing until the coordinator is woken.
     missing: usize,
     asker: Option<Waker>,
@@ -36,7 +36,7 @@ pub(in crate::replication) fn answers(fewest: usize) -> (Answers, Answered) {
 
 impl Answers {
     /// A replica answered.
-    pub(in crate::replication) fn tell(&self, told: Told) {
+    pub(in crate::replication) fn tell(&self, told: NodeAnswer) {
         let asker = {
             let mut state = lock(&self.0);
             state.told.push(told);
@@ -51,7 +51,7 @@ impl Answers {
 
 impl Answered {
     /// All answers since the last call, in order of arrival; at least one.
-    pub(in crate::replication) async fn next(&mut self) -> Vec<Told> {
+    pub(in crate::replication) async fn next(&mut self) -> Vec<NodeAnswer> {
         std::future::poll_fn(|context| {
             let mut state = lock(&self.0);
             if state.missing == 0 && !state.told.is_empty() {
@@ -66,7 +66,7 @@ impl Answered {
     }
 
     /// The answers that came but were too few to wake the receiving end.
-    pub(in crate::replication) fn rest(self) -> Vec<Told> {
+    pub(in crate::replication) fn rest(self) -> Vec<NodeAnswer> {
         std::mem::take(&mut lock(&self.0).told)
     }
 }

@@ -31,7 +31,7 @@ pub(in crate::replication) struct BatchedCall {
     /// The request with payloads, sent to a replica that lacks one [R27].
     pub(in crate::replication) fallback: Option<Arc<Request>>,
     /// The deadline of its operation: the request is not sent after it [R54].
-    pub(in crate::replication) life: Deadline,
+    pub(in crate::replication) deadline: Deadline,
     pub(in crate::replication) answers: Answers,
 }
 
@@ -79,7 +79,7 @@ impl BatchedCall {
     /// or takes both, apart from what the messages themselves are. The call ends at the earlier deadline, so
     /// neither may have less than half of the other's time left.
     fn fits(&self, other: &Self) -> bool {
-        let (own, its) = (self.life.left(), other.life.left());
+        let (own, its) = (self.deadline.left(), other.deadline.left());
         let is_same = match (self.store(), other.store()) {
             (Some(one), Some(two)) => {
                 one.header == two.header && one.closed.is_empty() && two.closed.is_empty()
@@ -96,7 +96,7 @@ impl BatchedCall {
 
     /// Sends this request in a call of its own.
     async fn go(&self, peer: &dyn Peer, node: NodeId) {
-        let answer = ask(peer, node, &self.request, self.life).await;
+        let answer = ask(peer, node, &self.request, self.deadline).await;
         self.end(peer, node, answer).await;
     }
 
@@ -104,7 +104,7 @@ impl BatchedCall {
     async fn end(&self, peer: &dyn Peer, node: NodeId, answer: Result<Answer, CallError>) {
         let answer = match (&answer, &self.fallback) {
             (Ok(first), Some(fallback)) if needs_payload(first) => {
-                ask(peer, node, fallback, self.life).await
+                ask(peer, node, fallback, self.deadline).await
             }
             _ => answer,
         };
@@ -220,7 +220,7 @@ impl Batcher {
 /// Sends a batch as one call, and gives each request its part of the answer.
 async fn deliver(peer: &dyn Peer, node: NodeId, parcels: Vec<BatchedCall>) {
     let (parcels, late): (Vec<_>, Vec<_>) =
-        parcels.into_iter().partition(|parcel| !parcel.life.left().is_zero());
+        parcels.into_iter().partition(|parcel| !parcel.deadline.left().is_zero());
     for parcel in late {
         parcel.tell(node, Err(CallError::NotAsked));
     }
@@ -229,8 +229,8 @@ async fn deliver(peer: &dyn Peer, node: NodeId, parcels: Vec<BatchedCall>) {
         [parcel] => return parcel.go(peer, node).await,
         [first, ..] => {
             // No request may begin after the deadline of its operation [R54]: the earliest one holds for all.
-            let life = parcels.iter().map(|parcel| parcel.life).min_by_key(Deadline::left);
-            ask(peer, node, &merge(&parcels), life.unwrap_or(first.life)).await
+            let deadline = parcels.iter().map(|parcel| parcel.deadline).min_by_key(Deadline::left);
+            ask(peer, node, &merge(&parcels), deadline.unwrap_or(first.deadline)).await
         }
     };
     match answer {
@@ -286,9 +286,9 @@ async fn ask(
     peer: &dyn Peer,
     node: NodeId,
     request: &Arc<Request>,
-    life: Deadline,
+    deadline: Deadline,
 ) -> Result<Answer, CallError> {
-    let reply = peer.call(request.clone(), life.left()).await?;
+    let reply = peer.call(request.clone(), deadline.left()).await?;
     let is_its_own = reply.voter.node == node || !rule_on(Rule::OnlyReplicasVote);
     if is_its_own { Ok(reply.answer) } else { Err(CallError::Lost) }
 }
@@ -367,7 +367,8 @@ mod tests {
         let mut told = Vec::new();
         for request in requests {
             let (answers, answered) = answers(1);
-            let parcel = BatchedCall { request, fallback: None, life: Deadline::begin(), answers };
+            let parcel =
+                BatchedCall { request, fallback: None, deadline: Deadline::begin(), answers };
             couriers.carry(&SystemSpawn, (PEER, peer.clone()), parcel);
             told.push(answered);
         }
@@ -434,7 +435,8 @@ mod tests {
                 vec![Arc::new(Envelope { sealed: sealed.clone(), ..(*op.envelopes[0]).clone() })];
             let (answers, answered) = answers(1);
             let request = Arc::new(Request::Store(op));
-            let parcel = BatchedCall { request, fallback: None, life: Deadline::begin(), answers };
+            let parcel =
+                BatchedCall { request, fallback: None, deadline: Deadline::begin(), answers };
             couriers.carry(&SystemSpawn, (PEER, peer.clone()), parcel);
             told.push(answered);
             tokio::task::yield_now().await;

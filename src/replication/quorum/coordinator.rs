@@ -4,7 +4,7 @@
 //! as the outcome is certain, and leaves the rest to finish in the background. With a replica set
 //! of one it does exactly the same.
 
-use super::answers::{Answers, Told, answers};
+use super::answers::{Answers, NodeAnswer, answers};
 use super::batching::{BatchedCall, Batcher};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
@@ -51,7 +51,7 @@ pub struct StreamRef {
     /// Its replicas.
     pub view: View,
     /// How long the operation has.
-    pub life: Deadline,
+    pub deadline: Deadline,
 }
 
 impl StreamRef {
@@ -155,7 +155,7 @@ impl Coordinator {
                 (key, view)
             }
         };
-        Some(StreamRef { generation, record_version, key, view, life: Deadline::begin() })
+        Some(StreamRef { generation, record_version, key, view, deadline: Deadline::begin() })
     }
 
     /// A stream by its generation alone, as its record is now; `None` when there is no such
@@ -189,7 +189,7 @@ impl Coordinator {
     /// never pause.
     pub(in crate::replication) async fn later_view(&self, stream: &StreamRef) -> Option<StreamRef> {
         let later = self.parts.layouts.after(stream.view.id().version);
-        let _ = tokio::time::timeout(VIEW_TIME.min(stream.life.left()), later).await;
+        let _ = tokio::time::timeout(VIEW_TIME.min(stream.deadline.left()), later).await;
         let view = self.stream_of(stream.generation)?.view;
         Some(StreamRef { view, ..stream.clone() })
     }
@@ -212,13 +212,13 @@ impl Coordinator {
         mut each: impl FnMut(NodeId, Result<Answer, CallError>) -> bool + Send,
     ) {
         let me = self.parts.replica.node();
-        let (replicas, life) = (stream.view.replicas(), stream.life);
+        let (replicas, deadline) = (stream.view.replicas(), stream.deadline);
         let of_local = |reply: Result<Reply, StoreFailed>| match reply {
             Ok(reply) => Ok(reply.answer),
             Err(StoreFailed) => Err(CallError::Lost),
         };
         if replicas == [me] {
-            let reply = tokio::time::timeout(life.left(), local).await;
+            let reply = tokio::time::timeout(deadline.left(), local).await;
             each(me, reply.map_or(Err(CallError::Lost), of_local));
             return;
         }
@@ -236,21 +236,21 @@ impl Coordinator {
         let spawn = self.parts.replica.spawn();
         for node in replicas.iter().copied().filter(|node| *node != me) {
             let asked = (request.clone(), fallback.clone());
-            self.ask_one(node, life, asked, answers.clone());
+            self.ask_one(node, deadline, asked, answers.clone());
         }
         // A node that is no replica has no vote.
         if replicas.contains(&me) {
             let own = answers.clone();
             spawn.task(Box::pin(async move {
-                let reply = tokio::time::timeout(life.left(), local).await;
+                let reply = tokio::time::timeout(deadline.left(), local).await;
                 own.tell((me, reply.map_or(Err(CallError::Lost), of_local)));
             }));
         }
         drop(answers);
-        let deadline = tokio::time::sleep(life.left());
-        tokio::pin!(deadline);
+        let expiry = tokio::time::sleep(deadline.left());
+        tokio::pin!(expiry);
         let mut open: Vec<NodeId> = replicas;
-        let mut hear = |open: &mut Vec<NodeId>, told: Vec<Told>| {
+        let mut hear = |open: &mut Vec<NodeId>, told: Vec<NodeAnswer>| {
             told.into_iter().any(|(node, answer)| {
                 open.retain(|n| *n != node);
                 each(node, answer)
@@ -259,7 +259,7 @@ impl Coordinator {
         while !open.is_empty() {
             tokio::select! {
                 told = answered.next() => if hear(&mut open, told) { return },
-                () = &mut deadline => break,
+                () = &mut expiry => break,
             }
         }
         if hear(&mut open, answered.rest()) {
@@ -274,7 +274,7 @@ impl Coordinator {
     fn ask_one(
         &self,
         node: NodeId,
-        life: Deadline,
+        deadline: Deadline,
         (request, fallback): (Arc<Request>, Option<Arc<Request>>),
         answers: Answers,
     ) {
@@ -284,16 +284,16 @@ impl Coordinator {
         };
         let spawn = self.parts.replica.spawn();
         if BatchedCall::may_be(&request) {
-            let parcel = BatchedCall { request, fallback, life, answers };
+            let parcel = BatchedCall { request, fallback, deadline, answers };
             self.couriers.carry(&**spawn, (node, peer), parcel);
             return;
         }
         spawn.task(Box::pin(async move {
-            let mut reply = peer.call(request, life.left()).await;
+            let mut reply = peer.call(request, deadline.left()).await;
             if let (Ok(first), Some(fallback)) = (&reply, fallback)
                 && needs_payload(&first.answer)
             {
-                reply = peer.call(fallback, life.left()).await;
+                reply = peer.call(fallback, deadline.left()).await;
             }
             // A vote counts only from the node that was asked [R1, R18].
             let reply = match reply {

@@ -51,6 +51,6 @@ impl StreamRef {
     /// The stream with a fresh deadline, for the next operation of a worker or for background work.
     #[must_use]
     pub fn anew(&self) -> Self {
-        Self { life: Deadline::begin(), ..self.clone() }
+        Self { deadline: Deadline::begin(), ..self.clone() }
     }
 }

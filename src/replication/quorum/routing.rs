@@ -36,7 +36,7 @@ impl Coordinator {
     pub(in crate::replication) fn to_replica(&self, stream: &StreamRef) -> Route {
         let replica = &self.parts.replica;
         let is_here = self.is_replica(stream) && !replica.store().is_full();
-        if stream.life.is_handed_on() || is_here {
+        if stream.deadline.is_handed_on() || is_here {
             return Route::Here;
         }
         let mut nodes = self.by_preference(stream);
@@ -50,7 +50,7 @@ impl Coordinator {
     /// The route of an operation that the dispatcher should run: the first replica in preference order that
     /// is up. It stays the dispatcher as long as it lives.
     pub(in crate::replication) fn to_dispatcher(&self, stream: &StreamRef) -> Route {
-        if stream.life.is_handed_on() {
+        if stream.deadline.is_handed_on() {
             return Route::Here;
         }
         let me = self.parts.replica.node();

@@ -20,16 +20,16 @@ use std::sync::Arc;
 const ROWS: usize = 8;
 
 /// Which content each replica has under a name.
-type Told = BTreeMap<NodeId, Option<[u8; 32]>>;
+type ContentByReplica = BTreeMap<NodeId, Option<[u8; 32]>>;
 
 /// What the replicas are asked about some names.
 type Question = fn(Generation, Vec<KeyedId>) -> RepairRequest;
 
 /// Which content stands by what the replicas say; `None`: that cannot be told.
-type Decide = fn(&View, &Told) -> Option<[u8; 32]>;
+type Decide = fn(&View, &ContentByReplica) -> Option<[u8; 32]>;
 
 /// Adds what a replica says of some names.
-fn hear(told: &mut [Told], (node, contents): (NodeId, Vec<Option<[u8; 32]>>)) {
+fn hear(told: &mut [ContentByReplica], (node, contents): (NodeId, Vec<Option<[u8; 32]>>)) {
     for (told, content) in told.iter_mut().zip(contents) {
         told.insert(node, content);
     }
@@ -67,10 +67,11 @@ impl Repairer {
         let replica = &self.replica;
         let me = replica.node();
         let own = replica.look(cell, |state, now_ms| state.contents(ids, now_ms));
-        let mut told: Vec<Told> = own.iter().map(|own| Told::from([(me, *own)])).collect();
+        let mut told: Vec<ContentByReplica> =
+            own.iter().map(|own| ContentByReplica::from([(me, *own)])).collect();
         let mut asked: FuturesUnordered<_> =
             self.ask_contents(stream, ids, RepairRequest::Contents).collect();
-        let decided = |told: &Told| decided_content(&stream.view, told);
+        let decided = |told: &ContentByReplica| decided_content(&stream.view, told);
         // A replica that is down does not delay what the others agree on.
         while told.iter().any(|told| decided(told).is_none()) {
             let Some(answer) = asked.next().await else { break };
@@ -114,12 +115,12 @@ impl Repairer {
         let replica = &self.replica;
         let me = replica.node();
         let ids: Vec<KeyedId> = disputed.iter().map(|(id, _)| *id).collect();
-        let mut told: Vec<Told> =
-            disputed.iter().map(|(_, own)| Told::from([(me, Some(*own))])).collect();
+        let mut told: Vec<ContentByReplica> =
+            disputed.iter().map(|(_, own)| ContentByReplica::from([(me, Some(*own))])).collect();
         for answer in join_all(self.ask_contents(stream, &ids, question)).await {
             hear(&mut told, answer);
         }
-        let lost = |((id, own), told): (&(KeyedId, [u8; 32]), &Told)| {
+        let lost = |((id, own), told): (&(KeyedId, [u8; 32]), &ContentByReplica)| {
             let content = decide(&stream.view, told)?;
             (content != *own).then_some((*id, (*own, content)))
         };

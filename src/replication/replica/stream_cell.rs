@@ -23,9 +23,9 @@ pub struct MemoryBudget {
 }
 
 /// The share of one stream: bytes of payloads, marks, holes, and remembered keys.
-type Held = (usize, usize, usize, usize);
+type MemoryUse = (usize, usize, usize, usize);
 
-fn held(stream: &Stream) -> Held {
+fn memory_use(stream: &Stream) -> MemoryUse {
     (stream.payload_bytes(), stream.marks(), stream.count_holes(), stream.remembered_keys())
 }
 
@@ -47,7 +47,7 @@ impl MemoryBudget {
         self.holes.load(Relaxed)
     }
 
-    fn account(&self, before: Held, after: Held) {
+    fn account(&self, before: MemoryUse, after: MemoryUse) {
         if let Some(used) = shift(&self.payload_bytes, before.0, after.0) {
             metrics::gauge!("tertulia_payload_cache_bytes").set(used);
         }
@@ -191,7 +191,7 @@ impl StreamCell {
         budget: Arc<MemoryBudget>,
         left_over: Arc<LeftOver>,
     ) -> Self {
-        budget.account(Held::default(), held(&stream));
+        budget.account(MemoryUse::default(), memory_use(&stream));
         let (state, bells) = (Mutex::new(stream), Mutex::default());
         Self {
             generation,
@@ -234,9 +234,9 @@ impl StreamCell {
     /// Makes one decision on the state.
     pub fn decide<T>(&self, decide: impl FnOnce(&mut Stream) -> T) -> T {
         let mut stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = held(&stream);
+        let before = memory_use(&stream);
         let result = decide(&mut stream);
-        let after = held(&stream);
+        let after = memory_use(&stream);
         if before != after {
             self.budget.account(before, after);
         }
@@ -328,7 +328,7 @@ impl StreamCell {
 
 impl Drop for StreamCell {
     fn drop(&mut self) {
-        let used = self.decide(|stream| held(stream));
-        self.budget.account(used, Held::default());
+        let used = self.decide(|stream| memory_use(stream));
+        self.budget.account(used, MemoryUse::default());
     }
 }

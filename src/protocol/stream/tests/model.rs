@@ -15,7 +15,7 @@ const RULES: Rules = Rules {
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Held {
+enum LeaseState {
     Until(u64),
     FreeFrom(u64),
     Dead,
@@ -27,7 +27,7 @@ struct Last {
     by: SettleItem,
     receives: u32,
     failures: u32,
-    held: Held,
+    held: LeaseState,
     died: bool,
     /// The lease was extended, so its holder has it for certain: a withdrawal does not undo it.
     is_extended: bool,
@@ -65,14 +65,14 @@ fn pause_ms(failures: u32, by: &SettleItem) -> u64 {
 
 impl Last {
     fn lapsed(&self, now: u64) -> u32 {
-        u32::from(matches!(self.held, Held::Until(until) if until <= now))
+        u32::from(matches!(self.held, LeaseState::Until(until) if until <= now))
     }
 
     /// What is left when two grants in a row are undone, as a replica remembers only one grant before the
     /// last. Failures still count, and a dead letter stays dead.
     fn forgotten(self) -> Self {
         let by = SettleItem { counter: 0, ..self.by };
-        Self { by, receives: 0, held: Held::FreeFrom(0), is_extended: false, ..self }
+        Self { by, receives: 0, held: LeaseState::FreeFrom(0), is_extended: false, ..self }
     }
 }
 
@@ -84,10 +84,10 @@ impl Message {
         let mut due = self.ready_ms;
         if let Some(last) = &self.last {
             due = due.max(match last.held {
-                Held::Until(until) if until > now => return Standing::Leased,
-                Held::Until(until) => until + pause_ms(last.failures + 1, &last.by),
-                Held::FreeFrom(at) => at,
-                Held::Dead => u64::MAX,
+                LeaseState::Until(until) if until > now => return Standing::Leased,
+                LeaseState::Until(until) => until + pause_ms(last.failures + 1, &last.by),
+                LeaseState::FreeFrom(at) => at,
+                LeaseState::Dead => u64::MAX,
             });
         }
         let last = self.last.as_ref();
@@ -108,7 +108,7 @@ impl Message {
         let (receives, failures, died) = self.last.map_or((0, 0, false), |last| {
             (last.receives, last.failures + last.lapsed(now), last.died)
         });
-        let held = Held::Until(now + duration_ms + duration_ms / 40);
+        let held = LeaseState::Until(now + duration_ms + duration_ms / 40);
         self.before = self.last;
         let receives = receives + 1;
         self.last = Some(Last {
@@ -142,7 +142,7 @@ impl Message {
         if action == SettleAction::Withdraw {
             let same = |last: &Last| {
                 (last.by.requester, last.by.counter) == (item.requester, item.counter)
-                    && matches!(last.held, Held::Until(_))
+                    && matches!(last.held, LeaseState::Until(_))
                     && !last.is_extended
             };
             if let Some(undone) = self.last.filter(same) {
@@ -157,27 +157,28 @@ impl Message {
             let is_dead = died && standing != Standing::Leased;
             if is_dead {
                 // A lease that ran out was not given back: its holder cannot repeat a release [R29].
-                if matches!(last.held, Held::Until(_)) {
+                if matches!(last.held, LeaseState::Until(_)) {
                     last.by.requester.0 = [0; 16];
                 }
-                (last.held, last.died, last.failures) = (Held::FreeFrom(now), false, 0);
+                (last.held, last.died, last.failures) = (LeaseState::FreeFrom(now), false, 0);
             }
             return is_dead;
         }
         if (last.by.requester, last.by.counter) != (item.requester, item.counter) {
             return false;
         }
-        let Held::Until(_) = last.held else {
+        let LeaseState::Until(_) = last.held else {
             return matches!(action, SettleAction::Release { .. });
         };
-        let free = |died: bool, at: u64| if died { Held::Dead } else { Held::FreeFrom(at) };
+        let free =
+            |died: bool, at: u64| if died { LeaseState::Dead } else { LeaseState::FreeFrom(at) };
         match action {
             SettleAction::Ack => {
                 self.settled = true;
                 self.taken_by = last.died.then_some(*item);
             }
             SettleAction::Extend { duration_ms } => {
-                last.held = Held::Until(now + duration_ms + duration_ms / 40);
+                last.held = LeaseState::Until(now + duration_ms + duration_ms / 40);
                 last.is_extended = true;
             }
             SettleAction::Release { outcome, delay_ms } => {
@@ -346,7 +347,7 @@ impl Pair {
                             last.failures += last.lapsed(now);
                             // The broker took the message over: requests of its last holder come too late.
                             last.by.counter = u64::MAX;
-                            (last.held, last.died) = (Held::Dead, true);
+                            (last.held, last.died) = (LeaseState::Dead, true);
                         }
                         _ => {}
                     }
