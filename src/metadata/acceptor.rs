@@ -320,12 +320,13 @@ impl Acceptors {
     }
 
     /// Takes over what another home has promised and accepted, and its floor of forgotten names. Returns
-    /// the names for which this node cannot tell whether the other home's record is decided.
+    /// the votes that were left out because they are below a ballot promised here: this node cannot tell
+    /// whether their records are decided.
     pub(super) async fn merge(
         self: &Arc<Self>,
         floor: Floor,
         states: Vec<Named>,
-    ) -> Result<Vec<RecordKey>, Mute> {
+    ) -> Result<Vec<(RecordKey, Accepted)>, Mute> {
         let raised = {
             let _pending = self.pending();
             let admission = self.store.admit(WriteClass::Reserve, FLOOR_BYTES)?;
@@ -346,15 +347,27 @@ impl Acceptors {
         let (join, mut unsure) = (&join, Vec::new());
         let merging = states.into_iter().map(|(key, theirs)| async move {
             let merged = self.ask(&key, WriteClass::Reserve, |own| join(own, &theirs)).await;
-            merged.map(|(Ok(is_sure) | Err(is_sure))| (key, is_sure))
+            merged.map(|(Ok(is_sure) | Err(is_sure))| {
+                theirs.accepted.filter(|_| !is_sure).map(|vote| (key, vote))
+            })
         });
         for merged in join_all(merging).await {
-            let (key, is_sure) = merged?;
-            if !is_sure {
-                unsure.push(key);
-            }
+            unsure.extend(merged?);
         }
         Ok(unsure)
+    }
+
+    /// Durably takes a vote that [`merge`](Self::merge) has left out: see [`Acceptor::salvage`].
+    pub(super) async fn salvage(
+        self: &Arc<Self>,
+        key: &RecordKey,
+        vote: Accepted,
+    ) -> Result<(), Mute> {
+        let salvage = |own: &mut Acceptor| {
+            own.salvage(vote);
+            Ok(())
+        };
+        self.ask(key, WriteClass::Reserve, salvage).await?
     }
 
     /// Notes that one write of the state is durable. After the last one the store has the latest state.

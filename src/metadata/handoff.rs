@@ -51,9 +51,14 @@ impl Homes {
             let Reply::Acceptors { floor, states, next } = self.ask(from, &question).await? else {
                 return None;
             };
-            for unsure in self.acceptors.merge(floor, states).await.ok()? {
-                if self.may_decide(&unsure) {
-                    self.complete(&unsure).await.ok()?;
+            for (key, vote) in self.acceptors.merge(floor, states).await.ok()? {
+                if self.may_decide(&key) {
+                    self.complete(&key).await.ok()?;
+                } else {
+                    // Every round of this view needs the lost homes, and no ballot outlives its view: the
+                    // ballot promised here will decide nothing. Without the vote, a majority of the new
+                    // homes could report that the record does not exist.
+                    self.acceptors.salvage(&key, vote).await.ok()?;
                 }
             }
             after = next;
@@ -91,11 +96,15 @@ impl Homes {
     }
 
     /// Whether a majority of a record's homes still has its disks. Otherwise the new homes decide what the
-    /// remaining ones have accepted, once they have copied it.
+    /// remaining ones have accepted, once they have copied it. A home that was given up counts as long as it
+    /// seems alive, because it still votes.
     fn may_decide(&self, key: &RecordKey) -> bool {
         let (now, homes) = (self.parts.layouts.now(), self.view_of(key).before());
         let Some(change) = &now.seats.change else { return true };
-        let left = homes.replicas().into_iter().filter(|node| !change.lost.contains(node));
+        let votes = |node: &NodeId| {
+            !change.lost.contains(node) || *node == self.parts.node || self.is_up(*node)
+        };
+        let left = homes.replicas().into_iter().filter(votes);
         quorum::reached(&homes, &left.collect())
     }
 
@@ -139,7 +148,7 @@ mod tests {
     use crate::metadata::Draft;
     use crate::metadata::testing::{MEMBERS, Nodes, queue};
     use crate::protocol::record::{Record, State, Value};
-    use crate::protocol::register::Floor;
+    use crate::protocol::register::{Accepted, Ballot, Floor};
 
     /// Two members, of which the first has accepted a queue's record and is about to leave.
     struct Leaving {
@@ -189,5 +198,47 @@ mod tests {
         let Leaving { stays, key, record, view, .. } = &Leaving::begin().await;
         stays.take_over(MEMBERS[0], *view).await.unwrap();
         assert_eq!(stays.catalog().get(key).as_ref(), Some(record));
+    }
+
+    const VOTED: Ballot = Ballot { counter: 5, proposer: 1 };
+    const PROMISED: Ballot = Ballot { counter: 9, proposer: 2 };
+
+    /// The first of two homes is given up and replaced. The new home has promised a later ballot than that of
+    /// the second home's vote. Returns the state of the new home after it has copied from the second one.
+    async fn copied_below_a_promise(is_lost_home_alive: bool) -> Acceptor {
+        let (nodes, [old, second], new) = (Nodes::default(), MEMBERS, NodeId(3));
+        let all = [old, second, new].map(|node| nodes.start(node));
+        let [_, survivor, newcomer] = &all;
+        if !is_lost_home_alive {
+            nodes.lose(old);
+        }
+        let (key, Draft { generation, state, value }) = queue("q");
+        let record = |value| Arc::new(Record { generation, version: 1, state, value });
+        let vote = Some(Accepted { ballot: VOTED, record: record(value) });
+        for (home, promised, accepted) in [(survivor, VOTED, vote), (newcomer, PROMISED, None)] {
+            let states = vec![(key.clone(), Acceptor { promised, accepted })];
+            home.homes.acceptors.merge(Floor::default(), states).await.unwrap();
+        }
+        let order = Order::Replace { old, new, zone: None };
+        let next = survivor.homes.parts.layouts.now().seats.ordered(order, |_| true).unwrap();
+        for node in &all {
+            let layout = (RecordKey::layout(), record(Value::Layout(next.clone())));
+            node.homes.learn(vec![layout]).await.unwrap();
+            node.homes.parts.layouts.after(1).await;
+        }
+        newcomer.take_over(second, next.id()).await.unwrap();
+        newcomer.homes.acceptors.read(&key).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn r2_a_new_home_keeps_the_last_vote_of_a_lost_majority_despite_its_promise() {
+        let Acceptor { promised, accepted } = copied_below_a_promise(false).await;
+        assert_eq!((promised, accepted.map(|vote| vote.ballot)), (PROMISED, Some(VOTED)));
+    }
+
+    #[tokio::test]
+    async fn r37_a_promise_binds_a_new_home_while_the_given_up_homes_still_vote() {
+        let vote = copied_below_a_promise(true).await.accepted.unwrap();
+        assert!(vote.ballot > PROMISED, "the record is decided in a new round");
     }
 }

@@ -29,6 +29,8 @@ pub(crate) const MEMBERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 struct Answering {
     handlers: BTreeMap<NodeId, Handler>,
     deaf: BTreeSet<NodeId>,
+    /// The nodes that do not seem alive.
+    lost: BTreeSet<NodeId>,
 }
 
 /// How one node calls another.
@@ -65,7 +67,7 @@ impl Caller for Direct {
     }
 
     fn is_up(&self) -> bool {
-        true
+        !self.answering.lock().unwrap().lost.contains(&self.to)
     }
 }
 
@@ -104,6 +106,12 @@ impl Nodes {
     /// A node does not answer any more.
     pub(crate) fn stop(&self, node: NodeId) {
         self.answering.lock().unwrap().handlers.remove(&node);
+    }
+
+    /// A node does not answer any more, and the other nodes have noticed.
+    pub(crate) fn lose(&self, node: NodeId) {
+        self.stop(node);
+        self.answering.lock().unwrap().lost.insert(node);
     }
 
     /// A node votes, but is told of no decided records.

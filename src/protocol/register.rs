@@ -98,6 +98,14 @@ impl Acceptor {
         self.promised = self.promised.max(theirs.promised);
         may || !is_news
     }
+
+    /// Takes another home's vote if it is the later one, even below the promised ballot. Only for a register
+    /// that has lost a majority of its homes: the vote may be the last trace of a decision. The promise stays,
+    /// and still refuses proposers.
+    pub fn salvage(&mut self, vote: Accepted) {
+        self.promised = self.promised.max(vote.ballot);
+        self.accepted = latest(self.accepted.take().into_iter().chain([vote]));
+    }
 }
 
 /// What a home keeps of all the names that it has forgotten, together [F28].
