@@ -18,11 +18,20 @@ use time::format_description::well_known::Rfc3339;
 /// Queues and topics that are named one by one.
 const NAMED: usize = 20;
 
+/// The warning after other copies were taken in.
+const MAY_BE_BACK: &str = "\
+Users, API keys, queues and topics that were deleted after those copies were made may be back, and acknowledged
+messages may come again: check the users and their API keys before clients connect.
+";
+
 #[derive(Debug, Args)]
 #[command(after_help = "\
 For when most members are lost for good. Stop the node, and run this where it runs, with its settings. Of several \
 copies that are left take the one to which the last message was sent, and name the others with --with: what only they \
 have is taken in. Their nodes begin anew: start them with an empty data folder, and have them join.
+
+Name all copies in the first run if you can. A recovered node forgets what was deleted or acknowledged, so a copy that \
+is taken in later may bring back deleted users, API keys, queues and topics, and acknowledged messages.
 
 Example:
   TERTULIA_DATA_DIR=/var/lib/tertulia tertulia cluster recover --with from-node-2/tertulia.redb")]
@@ -78,6 +87,9 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), Ends> {
     serve::print(format!(
         "\nTaken in from the other copies: {names} names, {messages} messages.\n"
     ))?;
+    if names > 0 || messages > 0 {
+        serve::print(MAY_BE_BACK)?;
+    }
     if !ended.is_empty() {
         let ended = ended.join(", ");
         serve::print(format!(

@@ -109,10 +109,25 @@ pub fn alone(scan: impl Scan, layout: &Seats) -> Result<(Vec<RowOp>, Vec<String>
     Ok((ops, lost.into_iter().collect()))
 }
 
-/// Whether a record of another copy is later than the one here was before this copy went on alone.
+/// Whether a record of another copy is later than the one here. Versions alone cannot tell: since this copy
+/// went on alone it has counted its own, for changes by users and for records taken from other copies. So the
+/// time of the last change must not be earlier either.
 #[must_use]
-pub fn is_later(theirs: u64, own: u64) -> bool {
-    theirs > own.checked_sub(LATER).unwrap_or(own)
+pub fn is_later(theirs: &Record, own: &Record) -> bool {
+    let times = updated_ms(theirs).zip(updated_ms(own));
+    theirs.version > own.version.checked_sub(LATER).unwrap_or(own.version)
+        && times.is_none_or(|(theirs, own)| theirs >= own)
+}
+
+/// The wall time of a record's last change, if its kind has one.
+fn updated_ms(record: &Record) -> Option<u64> {
+    match &record.value {
+        Value::User(user) => Some(user.updated_ms),
+        Value::Queue(queue) => Some(queue.updated_ms),
+        Value::Topic(topic) => Some(topic.updated_ms),
+        Value::Subscription(subscription) => Some(subscription.updated_ms),
+        _ => None,
+    }
 }
 
 /// The record with a later version. Subscriptions start anew: other nodes may have kept the topic.

@@ -3,6 +3,9 @@
 //! takes in the others.
 //!
 //! Each of the other stores counts as one more replica that was away for a while: repair compares with it.
+//!
+//! A node that runs alone soon forgets deleted names and the keys of settled messages. A store that is merged
+//! after that brings them back: nothing tells them from names and messages that this copy has missed.
 
 use super::identity::{Identity, Stamp};
 use super::parts::Parts;
@@ -15,7 +18,7 @@ use crate::base::limits;
 use crate::base::seams::{BlockFile, Clock, Spawn};
 use crate::config::{Registration, Settings};
 use crate::layout::members::Layout;
-use crate::metadata::{Catalog, Draft, Layouts, recovering};
+use crate::metadata::{Catalog, Draft, Layouts, Registers, recovering};
 use crate::protocol::op::{Reply, Request};
 use crate::protocol::record::{Kind, Phase, Record, RecordKey, State, Value};
 use crate::replication::Replication;
@@ -28,6 +31,7 @@ use crate::security::Keys;
 use crate::store::{OpenStore, Store, StoreOptions, Table};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +59,12 @@ pub struct TakenIn {
 
 /// Another member's store, and what people call it.
 pub type Named = (String, Arc<dyn BlockFile>);
+
+/// Records as a store has them.
+type Records = [(RecordKey, Arc<Record>)];
+
+/// Deleted names, each with the generation that was deleted.
+type Tombstones = BTreeSet<(RecordKey, Generation)>;
 
 /// Another member's store, opened for this merge only.
 struct Other {
@@ -178,8 +188,8 @@ impl Reading<'_> {
     }
 }
 
-/// Has a node that is alone, and is not running, take in what other members' stores have. Doing it again is
-/// safe.
+/// Has a node that is alone, and is not running, take in what other members' stores have. Doing it again takes
+/// nothing twice, except what this node has forgotten in between.
 ///
 /// # Errors
 /// [`StartError`] when the node does not start. What is wrong with another store is told as left out.
@@ -191,8 +201,10 @@ pub async fn take_in(
     let keys = Keys::derive(&parts.secret, &settings.cluster.name);
     let (clock, spawn) = (parts.clock.clone(), parts.spawn.clone());
     let reading = Reading { keys, settings, clock, spawn };
+    // Read before the node starts, because it forgets them then.
+    let deleted = tombstones(parts.disk.clone(), settings.store.cache_bytes)?;
     let node = Node::start(parts, unseen(settings)).await?;
-    let mut taken = TakenIn::default();
+    let (mut taken, mut ended) = (TakenIn::default(), Vec::new());
     for (name, file) in others {
         let known = node.registers().catalog().clone();
         match reading.open(file, known) {
@@ -206,7 +218,9 @@ pub async fn take_in(
                     .past
                     .contains(&other.node) =>
             {
-                take_names(&node, &other.records, &mut taken).await;
+                let records = other.records.all();
+                take_names(node.registers(), &records, &deleted, &mut taken).await;
+                ended.extend(records.into_iter().filter(|(_, record)| record.state != State::Live));
                 begin_subscriptions(&node, &mut taken).await;
                 take_messages(node.replication(), &other, &mut taken).await;
                 other.store.close().await;
@@ -215,8 +229,19 @@ pub async fn take_in(
             Err(error) => taken.left_out.push(format!("{name}: {}", plain(&error))),
         }
     }
+    // Last, because one store may have brought a name that an earlier one knows to be deleted.
+    take_deletions(node.registers(), &ended, &mut taken).await;
     node.stop().await;
     Ok(taken)
+}
+
+/// The deletions that a store remembers.
+fn tombstones(file: Arc<dyn BlockFile>, cache_bytes: usize) -> Result<Tombstones, StartError> {
+    let open = Store::open(file, cache_bytes)?;
+    let records = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
+    let records = records.map_err(|error| StartError::Records(error.to_string()))?;
+    let free = records.all().into_iter().filter(|(_, record)| record.state == State::Free);
+    Ok(free.map(|(key, record)| (key, record.generation)).collect())
 }
 
 /// The settings of a node that neither clients nor other nodes find.
@@ -232,49 +257,69 @@ fn unseen(settings: &Settings) -> Settings {
 }
 
 /// Creates the names that this node does not know, and updates those of which the other copy has a later
-/// version.
-async fn take_names(node: &Node, records: &Catalog, taken: &mut TakenIn) {
-    let is_name = |(key, _): &(RecordKey, Arc<Record>)| {
-        !matches!(key.kind, Kind::Layout | Kind::FirstAdmin | Kind::Session)
-    };
-    let known = node.registers().catalog();
-    for (key, record) in records.all().into_iter().filter(is_name) {
-        let (name, known) = (shown(&key), known.get(&key));
-        let is_live = record.state == State::Live;
-        let version = known.as_ref().map_or(0, |known| known.version);
-        match &known {
-            None if !is_live => continue,
-            Some(known) if known.state != State::Live => continue,
+/// version. `deleted`: the names that were deleted here.
+async fn take_names(
+    registers: &Registers,
+    records: &Records,
+    deleted: &Tombstones,
+    taken: &mut TakenIn,
+) {
+    for (key, record) in records {
+        if matches!(key.kind, Kind::Layout | Kind::FirstAdmin | Kind::Session)
+            || record.state != State::Live
+            || deleted.contains(&(key.clone(), record.generation))
+        {
+            continue;
+        }
+        match registers.catalog().get(key) {
+            None => take_record(registers, key, 0, record, taken).await,
+            Some(known) if known.state != State::Live => {}
             Some(known) if known.generation != record.generation => {
-                if is_live {
-                    taken.left_out.push(format!("{name}: another one of that name is here"));
-                }
-                continue;
+                taken.left_out.push(format!("{}: another one of that name is here", shown(key)));
             }
             // Topics and subscriptions are put into force anew.
-            Some(known)
-                if matches!(key.kind, Kind::Readers | Kind::Subscription)
-                    || known.value == record.value && is_live
-                    || !recovering::is_later(record.version, version) =>
-            {
-                continue;
+            Some(_) if matches!(key.kind, Kind::Readers | Kind::Subscription) => {}
+            Some(known) if known.value != record.value && recovering::is_later(record, &known) => {
+                take_record(registers, key, known.version, record, taken).await;
             }
-            // A key that was taken back must not open anything again.
-            Some(_) if !is_live && key.kind != Kind::ApiKey => {
-                taken.ended.push(name);
-                continue;
-            }
+            Some(_) => {}
+        }
+    }
+}
+
+/// Revokes the API keys that other copies know to be revoked, and reports the users, queues and topics that
+/// they know to be deleted. `ended`: the records of those copies that are sealed or free.
+async fn take_deletions(registers: &Registers, ended: &Records, taken: &mut TakenIn) {
+    for (key, record) in ended {
+        let Some(known) = registers.catalog().get(key) else { continue };
+        // A seal may have been lifted since; a deletion is final, whatever the versions say.
+        let is_later = record.state == State::Free || recovering::is_later(record, &known);
+        if !is_later || known.state != State::Live || known.generation != record.generation {
+            continue;
+        }
+        match key.kind {
+            Kind::ApiKey => take_record(registers, key, known.version, record, taken).await,
+            Kind::User | Kind::Queue | Kind::Topic => taken.ended.push(shown(key)),
             _ => {}
         }
-        let Record { generation, state, mut value, .. } = Arc::unwrap_or_clone(record);
-        if let Value::Subscription(subscription) = &mut value {
-            subscription.phase = Phase::Starting;
-        }
-        let draft = Draft { generation, state, value };
-        match node.registers().change(key, version, draft).await {
-            Ok(_) => taken.names += 1,
-            Err(error) => taken.left_out.push(format!("{name}: {error}")),
-        }
+    }
+}
+
+/// Replaces that version of a name by another copy's record.
+async fn take_record(
+    registers: &Registers,
+    key: &RecordKey,
+    version: u64,
+    record: &Record,
+    taken: &mut TakenIn,
+) {
+    let Record { generation, state, mut value, .. } = record.clone();
+    if let Value::Subscription(subscription) = &mut value {
+        subscription.phase = Phase::Starting;
+    }
+    match registers.change(key.clone(), version, Draft { generation, state, value }).await {
+        Ok(_) => taken.names += 1,
+        Err(error) => taken.left_out.push(format!("{}: {error}", shown(key))),
     }
 }
 
@@ -338,5 +383,66 @@ async fn take_messages(rooms: &Replication, other: &Other, taken: &mut TakenIn) 
             Some(lacking) => format!("{lacking} messages are damaged in the other copy"),
         };
         taken.left_out.push(format!("{}: {what}", shown(&key)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::metadata::testing::{queue, registers_alone};
+    use crate::store::{FileDisk, scratch, scratch_at};
+
+    /// The records of a copy that has one queue.
+    fn copy_with_queue(version: u64, updated_ms: u64) -> [(RecordKey, Arc<Record>); 1] {
+        let (key, Draft { generation, state, mut value }) = queue("q");
+        if let Value::Queue(queue) = &mut value {
+            queue.updated_ms = updated_ms;
+        }
+        [(key, Arc::new(Record { generation, version, state, value }))]
+    }
+
+    #[tokio::test]
+    async fn g17_an_older_record_of_another_copy_does_not_replace_a_later_one() {
+        let (registers, mut taken) = (registers_alone(NodeId(1), scratch()), TakenIn::default());
+        for (version, updated_ms, kept_ms) in [(4, 400, 400), (9, 900, 900), (7, 700, 900)] {
+            let copy = copy_with_queue(version, updated_ms);
+            take_names(&registers, &copy, &Tombstones::new(), &mut taken).await;
+            let kept = registers.catalog().get(&copy[0].0).unwrap();
+            assert_eq!(kept.queue().unwrap().updated_ms, kept_ms);
+        }
+    }
+
+    #[tokio::test]
+    async fn g17_a_deleted_name_that_is_forgotten_during_the_merge_does_not_come_back() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (store, (key, draft)) = (scratch_at(file.path()), queue("q"));
+        let before = registers_alone(NodeId(1), store.clone());
+        before.change(key.clone(), 0, draft.clone()).await.unwrap();
+        let free = Draft { state: State::Free, value: Value::Nothing, ..draft };
+        before.change(key.clone(), 1, free).await.unwrap();
+        store.close().await;
+        // The registers keep their file locked.
+        let unlocked = tempfile::NamedTempFile::new().unwrap();
+        std::fs::copy(file.path(), unlocked.path()).unwrap();
+        let deleted =
+            tombstones(Arc::new(FileDisk::open(unlocked.path()).unwrap()), 1 << 20).unwrap();
+
+        let forgetful = registers_alone(NodeId(1), scratch());
+        take_names(&forgetful, &copy_with_queue(1, 100), &deleted, &mut TakenIn::default()).await;
+        assert_eq!(forgetful.catalog().get(&key), None);
+    }
+
+    #[tokio::test]
+    async fn g17_a_deletion_in_another_copy_is_reported_whatever_its_version() {
+        let (registers, mut taken) = (registers_alone(NodeId(1), scratch()), TakenIn::default());
+        let (key, draft) = queue("q");
+        registers.change(key.clone(), 0, draft.clone()).await.unwrap();
+        let own = registers.change(key.clone(), 1, draft).await.unwrap();
+        let ended = |state| [(key.clone(), Arc::new(Record { state, ..(*own).clone() }))];
+        take_deletions(&registers, &ended(State::Sealed), &mut taken).await;
+        assert!(taken.ended.is_empty(), "a seal that is not later may have been lifted");
+        take_deletions(&registers, &ended(State::Free), &mut taken).await;
+        assert_eq!(taken.ended, ["Queue q"]);
     }
 }
