@@ -14,20 +14,61 @@ use crate::api::problem::Problem;
 use crate::base::limits;
 use crate::base::names::{QueueName, SubscriptionName, TopicName};
 use crate::broker::SourceName;
-use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::de::{self, DeserializeOwned, IgnoredAny, Unexpected, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::fmt;
 
 /// Characters of a `ref` that is a text.
 const REF_CHARS_MAX: usize = 128;
+
+/// The `ref` of a frame, which its answer repeats.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(super) enum Reference {
+    Number(i64),
+    Text(String),
+}
+
+/// Not derived: an untagged enum first reads any value into a tree, many times the size of its text.
+impl<'de> Deserialize<'de> for Reference {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ReferenceVisitor)
+    }
+}
+
+struct ReferenceVisitor;
+
+impl Visitor<'_> for ReferenceVisitor {
+    type Value = Reference;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a whole number, or a text of at most {REF_CHARS_MAX} characters")
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<Reference, E> {
+        Ok(Reference::Number(number))
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Reference, E> {
+        let too_large = |_| E::invalid_value(Unexpected::Unsigned(number), &self);
+        i64::try_from(number).map(Reference::Number).map_err(too_large)
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Reference, E> {
+        match text.chars().count() {
+            0..=REF_CHARS_MAX => Ok(Reference::Text(text.to_owned())),
+            chars => Err(E::invalid_length(chars, &self)),
+        }
+    }
+}
 
 /// What every frame has.
 #[derive(Deserialize)]
 struct Head {
     #[serde(default, deserialize_with = "present")]
     op: Option<String>,
-    #[serde(default, rename = "ref")]
-    reference: Value,
+    #[serde(rename = "ref")]
+    reference: Reference,
 }
 
 impl Validate for Head {
@@ -48,20 +89,11 @@ pub(super) enum Op {
 }
 
 /// Reads a frame: its `ref`, as far as it has a fit one, and the rest.
-pub(super) fn read(text: &str) -> (Option<Value>, Result<Op, Problem>) {
+pub(super) fn read(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
     let head = match decode::<Head>(text.as_bytes()) {
         Ok(head) => head,
         Err(problem) => return (None, Err(problem)),
     };
-    let fit = match &head.reference {
-        Value::Number(number) => number.is_i64(),
-        Value::String(text) => text.chars().count() <= REF_CHARS_MAX,
-        _ => false,
-    };
-    if !fit {
-        let about = format!("a whole number, or a text of at most {REF_CHARS_MAX} characters");
-        return (None, Err(Problem::invalid("ref", about, "type")));
-    }
     let op = match head.op.as_deref() {
         Some("hello") => of(text, Op::Hello),
         Some("send") => of(text, Op::Send),
@@ -258,7 +290,7 @@ frame! {
 #[derive(Serialize)]
 struct Answer<'a, T> {
     #[serde(rename = "ref", skip_serializing_if = "Option::is_none")]
-    reference: Option<&'a Value>,
+    reference: Option<&'a Reference>,
     status: i32,
     #[serde(skip_serializing_if = "Option::is_none")]
     body: Option<&'a T>,
@@ -280,7 +312,7 @@ pub(super) struct Named {
 }
 
 /// The text of an answer.
-pub(super) fn answer(reference: Option<&Value>, outcome: &Result<Outcome, Problem>) -> String {
+pub(super) fn answer(reference: Option<&Reference>, outcome: &Result<Outcome, Problem>) -> String {
     match outcome {
         Ok(Outcome::Done) => write(&Answer::<()> { reference, status: 204, body: None }),
         Ok(Outcome::Sent(body)) => write(&Answer { reference, status: 201, body: Some(body) }),
@@ -333,4 +365,35 @@ pub(super) fn no_consumer() -> Problem {
 /// A fault of this node.
 pub(super) fn internal() -> Problem {
     Problem::new(codes::INTERNAL, "internal error")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The answer to a frame that is in order but for its `ref`.
+    fn answer_to(reference: &str) -> String {
+        let (reference, op) = read(&format!(r#"{{"op":"hello","token":"t","ref":{reference}}}"#));
+        answer(reference.as_ref(), &op.map(|_| Outcome::Done))
+    }
+
+    #[test]
+    fn a_ref_is_a_whole_number_or_a_short_text() {
+        let text = |chars| format!(r#""{}""#, "ñ".repeat(chars));
+        for fit in ["7", "-7", &text(REF_CHARS_MAX)] {
+            assert_eq!(answer_to(fit), format!(r#"{{"ref":{fit},"status":204}}"#));
+        }
+        for unfit in ["null", "1.5", "9223372036854775808", "{}", &text(REF_CHARS_MAX + 1)] {
+            let answer = answer_to(unfit);
+            assert!(answer.starts_with(r#"{"status":422"#), "{answer}");
+            assert!(answer.contains(r#""field":"ref""#), "{answer}");
+        }
+    }
+
+    /// A parser that built the array would stop at the number, which is out of range, and name `ref[0]`.
+    #[test]
+    fn an_array_as_ref_is_refused_before_its_items_are_built() {
+        let answer = answer_to("[1e999]");
+        assert!(answer.contains(r#""field":"ref""#), "{answer}");
+    }
 }

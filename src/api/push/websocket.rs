@@ -4,7 +4,7 @@
 //! settings list, although a page has no credentials of ours unless its script was given them.
 
 use super::Place;
-use super::frames::{self, Named, Op, Outcome};
+use super::frames::{self, Named, Op, Outcome, Reference};
 use super::groups::Groups;
 use super::metered::Metered;
 use super::operations::perform;
@@ -26,7 +26,6 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use poem::http::header::{CONNECTION, HOST, ORIGIN, UPGRADE};
 use poem::http::{HeaderMap, StatusCode};
 use poem::{OnUpgrade, Request, Response};
-use serde_json::Value;
 use std::collections::BTreeMap;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
@@ -432,7 +431,7 @@ impl Connection {
     }
 
     /// Begins what asks the broker's replicas: it runs to its end, also without the connection.
-    fn begin(&mut self, reference: Option<Value>, op: Op, hold: (Held, Working)) {
+    fn begin(&mut self, reference: Option<Reference>, op: Op, hold: (Held, Working)) {
         let (broker, caller) = (self.here.app.broker.clone(), self.caller.clone());
         let (done, result) = oneshot::channel();
         let turn = self.groups.turn(&op);
