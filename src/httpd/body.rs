@@ -182,6 +182,12 @@ async fn throw_away(mut frames: Frames, options: BodyOptions) {
 pub struct BodyMemory(Arc<Semaphore>);
 
 impl BodyMemory {
+    /// A memory of so many KiB.
+    #[cfg(test)]
+    pub(crate) fn of_kib(kib: usize) -> Self {
+        Self(Arc::new(Semaphore::new(kib)))
+    }
+
     /// Holds none of it yet.
     #[must_use]
     pub fn hold(&self) -> Held {
@@ -257,6 +263,14 @@ impl Held {
         self.kib += more;
         metrics::gauge!("tertulia_http_body_bytes").increment((more << 10) as f64);
         Ok(())
+    }
+
+    /// Gives back the memory beyond so many bytes.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        let less = self.kib.saturating_sub(bytes.div_ceil(1 << 10));
+        drop(self.permits.first_mut().and_then(|permits| permits.split(less)));
+        self.kib -= less;
+        metrics::gauge!("tertulia_http_body_bytes").decrement((less << 10) as f64);
     }
 }
 

@@ -6,7 +6,7 @@
 use super::Place;
 use super::frames::{self, Named, Op, Outcome, Reference};
 use super::groups::Groups;
-use super::metered::Metered;
+use super::metered::{self, Incoming, Metered};
 use super::operations::perform;
 use crate::api::auth::identify;
 use crate::api::codes;
@@ -25,14 +25,14 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{SinkExt as _, StreamExt as _};
 use poem::http::header::{CONNECTION, HOST, ORIGIN, UPGRADE};
 use poem::http::{HeaderMap, StatusCode};
-use poem::{OnUpgrade, Request, Response};
+use poem::{OnUpgrade, Request, Response, Upgraded};
 use std::collections::BTreeMap;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::{self, Message};
 
 /// The subprotocol.
@@ -112,22 +112,18 @@ struct Opening {
 impl Opening {
     async fn serve(self, caller: Option<Caller>, tasks: Upgrades) {
         let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIME, self.upgrade).await else { return };
-        let max = self.here.app.max_body_bytes;
-        let config = WebSocketConfig::default()
-            .max_message_size(Some(max))
-            .max_frame_size(Some(max))
-            .read_buffer_size(16 << 10)
-            .write_buffer_size(0);
         let stream = Metered::new(stream, self.memory);
-        let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
-        let caller = match caller {
-            Some(caller) => Ok(caller),
-            None => hello(&mut socket, &self.here).await,
+        let (caller, stream) = match caller {
+            Some(caller) => (caller, stream),
+            None => {
+                let mut socket = stream.anonymous().await;
+                match hello(&mut socket, &self.here).await {
+                    Ok(caller) => (caller, socket.into_inner()),
+                    Err(leaving) => return close(&mut socket, leaving).await,
+                }
+            }
         };
-        let caller = match caller {
-            Ok(caller) => caller,
-            Err(leaving) => return close(&mut socket, leaving).await,
-        };
+        let socket = stream.authenticated(self.here.app.max_body_bytes).await;
         let connection = Connection {
             here: self.here,
             tasks,
@@ -147,7 +143,7 @@ impl Opening {
     }
 }
 
-type Socket = WebSocketStream<Metered>;
+type Socket = WebSocketStream<Metered<Upgraded>>;
 
 /// Why a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,7 +167,7 @@ async fn hello(socket: &mut Socket, here: &Here) -> Result<Caller, Leaving> {
     let broker = &here.app.broker;
     let first = async {
         loop {
-            match socket.next().await {
+            match metered::next(socket).await.map(|read| read.map(|(message, _)| message)) {
                 Some(Ok(Message::Text(text))) => return Ok(text),
                 Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
                 Some(Ok(Message::Close(_))) | None => return Err(Leaving::Closed { well: false }),
@@ -185,7 +181,6 @@ async fn hello(socket: &mut Socket, here: &Here) -> Result<Caller, Leaving> {
         () = broker.messages.stopping() => return Err(Leaving::Stopping),
     };
     let (reference, op) = frames::read(&text);
-    drop(socket.get_mut().take());
     let caller = match op {
         Ok(Op::Hello(hello)) => broker
             .access
@@ -243,9 +238,7 @@ async fn close(socket: &mut Socket, leaving: Leaving) {
             let frame = CloseFrame { code: code.into(), reason: reason.into() };
             let _ = socket.close(Some(frame)).await;
         }
-        while let Some(Ok(_)) = socket.next().await {
-            drop(socket.get_mut().take());
-        }
+        while let Some(Ok(_)) = metered::next(socket).await {}
         let _ = socket.get_mut().shutdown().await;
     };
     let _ = timeout(CLOSE_TIME, last_words).await;
@@ -330,7 +323,7 @@ impl Connection {
                 }
                 Some(answer) = self.operations.next() => self.write(Message::text(answer)).await?,
                 Some(pulled) = self.pulls.next() => self.pushed(pulled).await?,
-                read = self.socket.next(), if has_room => self.hear(read).await?,
+                read = metered::next(&mut self.socket), if has_room => self.hear(read).await?,
             }
         }
     }
@@ -381,27 +374,26 @@ impl Connection {
         self.write(Message::text(text)).await
     }
 
-    async fn hear(
-        &mut self,
-        read: Option<Result<Message, tungstenite::Error>>,
-    ) -> Result<(), Leaving> {
-        self.heard = Instant::now();
-        let held = self.socket.get_mut().take();
-        match read {
-            None => Err(Leaving::Closed { well: false }),
-            Some(Err(error)) => Err(why(&error)),
-            Some(Ok(Message::Close(frame))) => {
+    async fn hear(&mut self, read: Incoming) -> Result<(), Leaving> {
+        let read = read.ok_or(Leaving::Closed { well: false })?;
+        let (message, held) = read.map_err(|error| why(&error))?;
+        // Pings must not let an unfinished message hold its memory for ever.
+        if !self.socket.get_ref().is_mid_message() {
+            self.heard = Instant::now();
+        }
+        match message {
+            Message::Close(frame) => {
                 let well = frame.is_some_and(|frame| u16::from(frame.code) == 1000);
                 Err(Leaving::Closed { well })
             }
-            Some(Ok(Message::Text(text))) => {
+            Message::Text(text) => {
                 if !self.here.app.broker.access.is_current(&self.caller) {
                     return Err(Leaving::Unauthenticated);
                 }
                 self.operate(&text, held).await
             }
-            Some(Ok(Message::Ping(_) | Message::Pong(_))) => Ok(()),
-            Some(Ok(_)) => Err(Leaving::NotText),
+            Message::Ping(_) | Message::Pong(_) => Ok(()),
+            _ => Err(Leaving::NotText),
         }
     }
 
