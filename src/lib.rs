@@ -28,6 +28,7 @@
 //! `[R20]`, `[F4]` and `[H6]` name rules of the protocol and the failures that they prevent: `docs/protocol.md`
 //! has an entry for each. A test that proves one carries its name.
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod api;
 pub mod base;

@@ -1,5 +1,6 @@
 //! The `tertulia` command.
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 use std::process::ExitCode;
 

@@ -1,6 +1,6 @@
-//! The rules of the architecture as a test: layers, the modules that alone may use a crate or a function,
-//! sizes, metric names. It reads every file under `src/` as tokens, so that a path counts in any place: in a
-//! `use`, a body, a macro, or a string inside an attribute.
+//! The rules of the architecture as a test: layers, the modules that alone may use a crate, sizes, metric
+//! names. It reads every file under `src/` as tokens, so that a path counts in any place: in a `use`, a body,
+//! a macro, or a string inside an attribute. Banned functions are left to clippy: see `.clippy.toml`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -51,29 +51,6 @@ const RUNTIME: &[&str] = &["tokio", "tokio_util"];
 /// Modules whose decisions must not depend on the order of a hash table.
 const DECIDING: &[&str] = &["protocol", "replication", "metadata", "broker"];
 
-const TIME: &[&str] = &["src/base/clock.rs"];
-const ENTROPY: &[&str] = &["src/base/rng.rs"];
-const TASKS: &[&str] = &["src/base/seams.rs"];
-const FILES: &[&str] = &["src/node/", "src/cli/"];
-
-/// Paths that only the named files may use. A path breaks the rule if it has these names in a row.
-const BANS: &[(&[&str], &[&str])] = &[
-    (&["SystemTime", "now"], TIME),
-    (&["Instant", "now"], TIME),
-    (&["rand", "rng"], ENTROPY),
-    (&["rand", "random"], ENTROPY),
-    (&["thread_rng"], ENTROPY),
-    (&["OsRng"], ENTROPY),
-    (&["getrandom"], ENTROPY),
-    (&["Uuid", "new_v4"], ENTROPY),
-    (&["tokio", "spawn"], TASKS),
-    (&["task", "spawn"], TASKS),
-    (&["spawn_blocking"], TASKS),
-    (&["thread", "spawn"], TASKS),
-    (&["thread", "Builder"], TASKS),
-    (&["fs", "write"], FILES),
-];
-
 const FILE_LINES_MAX: usize = 500;
 const FUNCTION_LINES_MAX: usize = 70;
 /// Files that are one long table.
@@ -88,8 +65,6 @@ struct PathUse {
     names: Vec<String>,
     /// Whether it follows a dot: then it is a method or a field.
     member: bool,
-    /// The character after it.
-    next: Option<char>,
     /// Whether `as` follows it.
     renamed: bool,
 }
@@ -284,10 +259,9 @@ impl Reading {
             }
         }
         self.metric(start, names.last().unwrap(), &tokens[at..]);
-        let next = tokens.get(at).and_then(|t| t.to_string().chars().next());
         let renamed = tokens.get(at).is_some_and(|t| t.to_string() == "as");
         let module = module.to_vec();
-        self.paths.push(PathUse { line: start, module, names, member, next, renamed });
+        self.paths.push(PathUse { line: start, module, names, member, renamed });
         at
     }
 
@@ -379,7 +353,6 @@ impl<'a> Source<'a> {
             self.check_layer(path);
             if !self.test_only && !self.reading.is_test(path.line) {
                 self.check_crate(path);
-                self.check_bans(path, &paths);
                 self.check_hash_tables(path);
             }
         }
@@ -434,31 +407,12 @@ impl<'a> Source<'a> {
                 self.breach("crate", path.line, format!("`{name}` belongs to {homes:?}"));
             }
         }
+        // Clippy does not see a banned unit struct that is used as a value by its full path.
+        if path.names.iter().any(|name| name == "OsRng" || name == "SysRng") {
+            self.breach("entropy", path.line, "use `base::seams::Rng`");
+        }
         if RUNTIME.contains(&name) && PURE.contains(&&*room) {
             self.breach("pure", path.line, format!("`{room}` knows no {name}"));
-        }
-    }
-
-    fn check_bans(&mut self, path: &PathUse, all: &[PathUse]) {
-        for (banned, homes) in BANS {
-            if !has_in_a_row(&path.names, banned) || homes.iter().any(|h| self.path.starts_with(h))
-            {
-                continue;
-            }
-            // tokio's clock belongs to the runtime, and a simulation can drive it.
-            let tokio = ["tokio", "time", "Instant"];
-            if banned == &["Instant", "now"]
-                && (path.names[0] == "tokio"
-                    || path.names.len() == 2 && all.iter().any(|p| p.names == tokio))
-            {
-                continue;
-            }
-            let what = format!("`{}` belongs to {homes:?}", banned.join("::"));
-            self.breach("ban", path.line, what);
-        }
-        let unfinished = ["todo", "unimplemented"].contains(&&**path.names.last().unwrap());
-        if unfinished && path.next == Some('!') {
-            self.breach("unfinished", path.line, path.names.join("::"));
         }
     }
 
@@ -534,10 +488,6 @@ fn from_root(path: &PathUse) -> Option<Vec<String>> {
 
 fn layer_of(room: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| layer.contains(&room))
-}
-
-fn has_in_a_row(names: &[String], wanted: &[&str]) -> bool {
-    names.windows(wanted.len()).any(|window| window == wanted)
 }
 
 /// The module path of a file under `src/`.
@@ -753,47 +703,10 @@ fn rooms_of_a_layer_use_only_what_lies_below_them() {
 }
 
 #[test]
-fn what_has_a_home_is_seen_elsewhere() {
-    for text in [
-        "fn f() { SystemTime::now(); }",
-        "fn f() { std::time::Instant::now(); }",
-        "use std::time::Instant; fn f() { Instant::now(); }",
-        "fn f() { rand::rng(); }",
-        "fn f(b: &mut [u8]) { getrandom::fill(b); }",
-        "use getrandom;",
-        "fn f() { Uuid::new_v4(); }",
-        "fn f() { tokio::spawn(async {}); }",
-        "use tokio::{spawn, time};",
-        "fn f() { tokio::task::spawn(async {}); }",
-        "fn f() { tokio::task::spawn_blocking(|| 1); }",
-        "fn f(h: Handle) { h.spawn_blocking(|| 1); }",
-        "fn f() { std::thread::spawn(|| 1); }",
-        "fn f() { thread::Builder::new(); }",
-        "fn f() { std::fs::write(\"a\", \"b\"); }",
-        "use std::fs::{self, write};",
-        "fn f() { vec![fs::write(\"a\", \"b\")]; }",
-    ] {
-        assert_eq!(broken("src/store/file.rs", text), ["ban"], "{text}");
-        assert_eq!(
-            broken("src/store/file.rs", &format!("#[cfg(test)] mod t {{ {text} }}")),
-            [""; 0]
-        );
-        assert_eq!(
-            broken("src/store/file.rs", &format!("#[cfg(not(test))] mod t {{ {text} }}")),
-            ["ban"]
-        );
-    }
-    for (path, text) in [
-        ("src/base/clock.rs", "fn f() { SystemTime::now(); }"),
-        ("src/base/rng.rs", "fn f(b: &mut [u8]) { getrandom::fill(b); }"),
-        ("src/base/seams.rs", "fn f() { tokio::spawn(async {}); std::thread::Builder::new(); }"),
-        ("src/node/mod.rs", "fn f() { std::fs::write(\"a\", \"b\"); }"),
-        ("src/cli/mod.rs", "fn f() { std::fs::write(\"a\", \"b\"); }"),
-        ("src/store/file.rs", "fn f() { tokio::time::Instant::now(); }"),
-        ("src/store/file.rs", "use tokio::time::Instant; fn f() { Instant::now(); }"),
-    ] {
-        assert_eq!(broken(path, text), [""; 0], "{path}: {text}");
-    }
+fn test_code_may_use_any_crate() {
+    let under = |condition| format!("#[cfg({condition})] mod t {{ use redb::Database; }}");
+    assert_eq!(broken("src/broker/a.rs", &under("test")), [""; 0]);
+    assert_eq!(broken("src/broker/a.rs", &under("not(test)")), ["crate"]);
 }
 
 #[test]
@@ -804,6 +717,7 @@ fn crates_stay_in_their_rooms() {
         ("src/broker/a.rs", "use poem::Request;", "crate"),
         ("src/node/a.rs", "use poem_openapi::OpenApi;", "crate"),
         ("src/broker/a.rs", "fn f() -> anyhow::Result<()> { Ok(()) }", "crate"),
+        ("src/security/a.rs", "fn f() { g(&mut rand_core::OsRng); }", "entropy"),
         ("src/protocol/a.rs", "use tokio::sync::watch;", "pure"),
         ("src/crdt/a.rs", "use tokio::sync::watch;", "pure"),
         ("src/layout/a.rs", "fn f() { tokio_util::x(); }", "pure"),
@@ -823,10 +737,8 @@ fn crates_stay_in_their_rooms() {
 }
 
 #[test]
-fn unfinished_work_hash_tables_and_unknown_metrics_are_seen() {
+fn hash_tables_and_unknown_metrics_are_seen() {
     for (path, text, rule) in [
-        ("src/api/a.rs", "fn f() { todo!() }", "unfinished"),
-        ("src/api/a.rs", "fn f() { std::unimplemented!(\"x\") }", "unfinished"),
         ("src/broker/a.rs", "use std::collections::HashMap;", "hash"),
         ("src/metadata/a.rs", "struct S { x: std::collections::HashSet<u8> }", "hash"),
         ("src/api/a.rs", "fn f() { metrics::counter!(\"tertulia_x_total\"); }", "metric"),
@@ -835,7 +747,7 @@ fn unfinished_work_hash_tables_and_unknown_metrics_are_seen() {
         assert_eq!(broken(path, text), [rule], "{path}: {text}");
     }
     for (path, text) in [
-        ("src/api/a.rs", "use std::collections::HashMap; fn todo() { todo(); }"),
+        ("src/api/a.rs", "use std::collections::HashMap;"),
         ("src/broker/a.rs", "use std::collections::HashMap; // lookup only: by name"),
         (
             "src/api/a.rs",

@@ -50,6 +50,7 @@ thread_local! {
 pub struct SystemRng;
 
 /// Without entropy there are no keys: nothing sensible can go on.
+#[expect(clippy::disallowed_methods, reason = "the seam to the system's entropy")]
 fn ask_system(buffer: &mut [u8]) {
     getrandom::fill(buffer).expect("the operating system gives random bytes");
 }

@@ -210,6 +210,7 @@ impl Net for SystemNet {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemSpawn;
 
+#[expect(clippy::disallowed_methods, reason = "the seam to tasks and threads")]
 impl Spawn for SystemSpawn {
     fn task(&self, task: BoxFuture<'static, ()>) {
         tokio::spawn(task);
