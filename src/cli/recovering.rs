@@ -3,7 +3,7 @@
 use super::{Ends, FAILURE, FOLDER, ServeFlags, serve};
 use crate::config::Settings;
 use crate::node::folder;
-use crate::node::merging::{self, Named, TakenIn};
+use crate::node::merging::{self, NamedStore, TakenIn};
 use crate::node::recovery::{Copy, Found, NotRecovered};
 use crate::node::{Parts, StartError};
 use crate::store::FileDisk;
@@ -115,7 +115,7 @@ fn is_there(path: &Path) -> Result<(), Ends> {
 }
 
 /// The store of another member.
-fn other(path: &PathBuf) -> Result<Named, Ends> {
+fn other(path: &PathBuf) -> Result<NamedStore, Ends> {
     is_there(path)?;
     let disk = FileDisk::open(path).map_err(|error| Ends::with(FOLDER, error))?;
     Ok((path.display().to_string(), Arc::new(disk)))

@@ -116,9 +116,9 @@ impl ReadBody {
     }
 
     /// Puts the body's bytes into the request. The answer is held until the request is over.
-    async fn fill(&self, request: &mut Request) -> Result<Held, BodyRefusal> {
+    async fn fill(&self, request: &mut Request) -> Result<Reservation, BodyRefusal> {
         let body = request.take_body();
-        let mut held = Held::none(&self.memory);
+        let mut held = Reservation::none(&self.memory);
         if body.is_empty() {
             return Ok(held);
         }
@@ -190,8 +190,8 @@ impl BodyMemory {
 
     /// Holds none of it yet.
     #[must_use]
-    pub fn hold(&self) -> Held {
-        Held::none(&self.0)
+    pub fn hold(&self) -> Reservation {
+        Reservation::none(&self.0)
     }
 }
 
@@ -212,7 +212,7 @@ async fn collect(
     frames: &mut Frames,
     declared: Option<usize>,
     limit: usize,
-    held: &mut Held,
+    held: &mut Reservation,
 ) -> Result<Bytes, BodyRefusal> {
     let most = declared.unwrap_or(limit).min(limit);
     let mut body = Vec::new();
@@ -234,13 +234,13 @@ async fn collect(
 }
 
 /// The memory one body takes, until this is dropped.
-pub struct Held {
+pub struct Reservation {
     memory: Arc<Semaphore>,
     kib: usize,
     permits: Vec<OwnedSemaphorePermit>,
 }
 
-impl Held {
+impl Reservation {
     fn none(memory: &Arc<Semaphore>) -> Self {
         Self { memory: memory.clone(), kib: 0, permits: Vec::new() }
     }
@@ -274,7 +274,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_http_body_bytes").decrement((self.kib << 10) as f64);
     }

@@ -1,6 +1,6 @@
 //! One connection: handshake, protocol, requests, end.
 
-use super::io::{Answering, Answers, Guarded, Refuse};
+use super::io::{Answering, Guarded, Refuse, ResponseGuard};
 use super::upgraded::Upgrades;
 use super::{App, Options, refusal, tls};
 use crate::base::seams::{Spawn, Stream};
@@ -87,7 +87,7 @@ impl Door {
         }
     }
 
-    async fn open(&self, stream: Box<dyn Stream>) -> io::Result<(Protocol, Guests)> {
+    async fn open(&self, stream: Box<dyn Stream>) -> io::Result<(Protocol, ClientStream)> {
         let stream = match &self.tls {
             Some(acceptor) => {
                 tls::shake_hands(acceptor, stream, self.options.handshake_time).await?
@@ -102,7 +102,7 @@ impl Door {
 
     async fn serve_http1(
         self: &Arc<Self>,
-        mut stream: Guests,
+        mut stream: ClientStream,
         far: SocketAddr,
         place: &Arc<Place>,
     ) -> Ended {
@@ -125,14 +125,14 @@ impl Door {
             let answer = door.clone().answer(r, far, scheme.clone(), Some(upgrades));
             async move {
                 let answer = answer.await?;
-                Ok::<_, Infallible>(answer.map(|body| Answer { body, _answers: began }))
+                Ok::<_, Infallible>(answer.map(|body| TrackedBody { body, _answers: began }))
             }
         });
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         self.drive(connection, http1::UpgradeableConnection::graceful_shutdown).await
     }
 
-    async fn serve_http2(self: &Arc<Self>, stream: Guests, far: SocketAddr) -> Ended {
+    async fn serve_http2(self: &Arc<Self>, stream: ClientStream, far: SocketAddr) -> Ended {
         let mut builder = http2::Builder::new(Executor(self.clone()));
         // Up to twice the bound there is an answer with a body, above it a bare one.
         let header_bytes_max = self.options.header_bytes_max.saturating_mul(2);
@@ -194,7 +194,7 @@ const HTTP2_PING_PERIOD: Duration = Duration::from_secs(20);
 /// How long the client has to answer the ping.
 const HTTP2_PING_TIME: Duration = Duration::from_secs(10);
 
-type Guests = Guarded<Box<dyn Stream>>;
+type ClientStream = Guarded<Box<dyn Stream>>;
 type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 enum Protocol {
@@ -208,7 +208,7 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 async fn first_bytes(
     mut stream: Box<dyn Stream>,
     stall_time: Duration,
-) -> io::Result<(Protocol, Guests)> {
+) -> io::Result<(Protocol, ClientStream)> {
     let mut seen = Vec::with_capacity(HTTP2_PREFACE.len());
     let protocol = loop {
         let mut rest = [0; HTTP2_PREFACE.len()];
@@ -226,12 +226,12 @@ async fn first_bytes(
 }
 
 /// The body of an HTTP/1.1 answer: the request is being answered until it is handed over.
-struct Answer {
+struct TrackedBody {
     body: BoxBody<Bytes, io::Error>,
-    _answers: Arc<Answers>,
+    _answers: Arc<ResponseGuard>,
 }
 
-impl Body for Answer {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = io::Error;
 

@@ -64,9 +64,9 @@ impl<E: Endpoint> Endpoint for Capped<E> {
         };
         let slot = Arc::new(Slot {
             slots: self.slots.clone(),
-            state: Mutex::new(State::Working { _held: Held::new(permit) }),
+            state: Mutex::new(State::Working { _held: CountedPermit::new(permit) }),
         });
-        let _running = Running(slot.clone());
+        let _running = SlotGuard(slot.clone());
         request.set_data(InFlight(slot));
         self.inner.call(request).await.map(IntoResponse::into_response)
     }
@@ -92,7 +92,7 @@ impl InFlight {
     /// [`TooManyRequests`], when all slots are taken.
     pub fn another(&self) -> Result<Working, TooManyRequests> {
         match self.0.slots.clone().try_acquire_owned() {
-            Ok(permit) => Ok(Working { _held: Held::new(permit) }),
+            Ok(permit) => Ok(Working { _held: CountedPermit::new(permit) }),
             Err(_) => {
                 let reason = "too_many_requests";
                 metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
@@ -104,7 +104,7 @@ impl InFlight {
 
 /// A slot, until it is dropped.
 pub struct Working {
-    _held: Held,
+    _held: CountedPermit,
 }
 
 /// A request that waits without a slot. Dropped, it goes on without one: right for a request
@@ -115,7 +115,7 @@ impl Paused {
     /// Takes a slot again, waiting for it if need be; waiting requests are served in order.
     pub async fn resume(self) {
         if let Ok(permit) = self.0.slots.clone().acquire_owned().await {
-            self.0.move_to(State::Working { _held: Held::new(permit) });
+            self.0.move_to(State::Working { _held: CountedPermit::new(permit) });
         }
     }
 }
@@ -128,7 +128,7 @@ struct Slot {
 
 enum State {
     Working {
-        _held: Held,
+        _held: CountedPermit,
     },
     Paused,
     /// For good: the request is over, even if something still holds an [`InFlight`] of it.
@@ -145,26 +145,26 @@ impl Slot {
 }
 
 /// Ends the slot when the request ends, also when it is dropped half-way.
-struct Running(Arc<Slot>);
+struct SlotGuard(Arc<Slot>);
 
-impl Drop for Running {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         self.0.move_to(State::Ended);
     }
 }
 
-struct Held {
+struct CountedPermit {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Held {
+impl CountedPermit {
     fn new(permit: OwnedSemaphorePermit) -> Self {
         metrics::gauge!("tertulia_http_requests_in_flight").increment(1.0);
         Self { _permit: permit }
     }
 }
 
-impl Drop for Held {
+impl Drop for CountedPermit {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_http_requests_in_flight").decrement(1.0);
     }

@@ -31,9 +31,9 @@ struct Requests {
 impl Answering {
     /// A request is being answered until the returned value is dropped or the next request begins: a write
     /// may go on after its answer.
-    pub(super) fn begin(&self) -> Answers {
+    pub(super) fn begin(&self) -> ResponseGuard {
         let number = self.0.begun.fetch_add(1, Ordering::Relaxed) + 1;
-        Answers(self.clone(), number)
+        ResponseGuard(self.clone(), number)
     }
 
     fn now(&self) -> bool {
@@ -46,9 +46,9 @@ impl Answering {
 }
 
 /// A request is being answered while this is there.
-pub(super) struct Answers(Answering, usize);
+pub(super) struct ResponseGuard(Answering, usize);
 
-impl Drop for Answers {
+impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.0.0.ended.fetch_max(self.1, Ordering::Relaxed);
     }

@@ -26,7 +26,7 @@ const FLOOR_BYTES: usize = 128;
 const PAGE: usize = 1_000;
 
 /// A name and the state of an acceptor for it.
-type Named = (RecordKey, Acceptor);
+type NamedAcceptor = (RecordKey, Acceptor);
 
 /// Why an acceptor does not answer, as a text for people. The proposer counts no vote from it then.
 #[derive(Debug)]
@@ -261,7 +261,7 @@ impl Acceptors {
         after: Option<&RecordKey>,
         wanted: impl Fn(&RecordKey) -> bool,
         needed: impl Fn(&RecordKey) -> bool,
-    ) -> Result<(Vec<Named>, Option<RecordKey>), Mute> {
+    ) -> Result<(Vec<NamedAcceptor>, Option<RecordKey>), Mute> {
         // Promises may still be on their way to the disk.
         self.store.barrier().await.map_err(closed)?;
         let from = after.map(rows::row_key);
@@ -325,7 +325,7 @@ impl Acceptors {
     pub(super) async fn merge(
         self: &Arc<Self>,
         floor: Floor,
-        states: Vec<Named>,
+        states: Vec<NamedAcceptor>,
     ) -> Result<Vec<(RecordKey, Accepted)>, Mute> {
         let raised = {
             let _pending = self.pending();

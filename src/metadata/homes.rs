@@ -69,7 +69,7 @@ pub(super) struct Homes {
     /// other members have forgotten them, so this node has to try again by itself.
     pub(super) left: Mutex<BTreeSet<Version>>,
     /// When this node last heard all that each other member knew.
-    heard: Mutex<Heard>,
+    heard: Mutex<LastHeard>,
     /// Notified when `heard` changes.
     hears: Notify,
     /// The latest layout version that has reached every node, also those that have left by it. A node that
@@ -79,7 +79,7 @@ pub(super) struct Homes {
 
 /// When this node last heard all that each member knew: the time (boottime, ms) before it asked.
 #[derive(Default)]
-pub(super) struct Heard {
+pub(super) struct LastHeard {
     asked_ms: BTreeMap<NodeId, u64>,
     /// The earliest of these times, if all other members are among them; with the layout that lists them.
     all: Option<(ViewId, u64)>,
@@ -89,7 +89,7 @@ pub(super) struct Heard {
 }
 
 /// The reply of one home; `None`: none that can be counted.
-pub(super) type Told = (NodeId, Option<Reply>);
+pub(super) type HomeReply = (NodeId, Option<Reply>);
 
 impl Homes {
     pub(super) fn open(parts: HomesParts) -> Result<Arc<Self>, OpenError> {
@@ -143,7 +143,7 @@ impl Homes {
         }
     }
 
-    fn heard(&self) -> MutexGuard<'_, Heard> {
+    fn heard(&self) -> MutexGuard<'_, LastHeard> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -274,7 +274,7 @@ impl Homes {
         self: &Arc<Self>,
         view: &View,
         question: &Question,
-    ) -> mpsc::Receiver<Told> {
+    ) -> mpsc::Receiver<HomeReply> {
         self.ask_all(&view.replicas(), question, REGISTER_CALL_TIME)
     }
 
@@ -284,7 +284,7 @@ impl Homes {
         nodes: &[NodeId],
         question: &Question,
         deadline: Duration,
-    ) -> mpsc::Receiver<Told> {
+    ) -> mpsc::Receiver<HomeReply> {
         let (answers, receiver) = mpsc::channel(nodes.len().max(1));
         let body: Bytes = encode(question).into();
         for node in nodes.iter().copied() {

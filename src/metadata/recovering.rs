@@ -27,14 +27,14 @@ const STRIDE: usize = 1_000;
 
 /// What a home has stored of a name.
 #[derive(Default)]
-struct Held {
+struct StoredRegister {
     record: Option<Record>,
     promised: Ballot,
     /// One of its two rows cannot be read.
     is_damaged: bool,
 }
 
-impl Held {
+impl StoredRegister {
     /// Of two records the later one counts: it may have been decided.
     fn hear(&mut self, record: Record) {
         if self.record.as_ref().is_none_or(|held| held.version < record.version) {
@@ -49,7 +49,7 @@ impl Held {
 /// # Errors
 /// [`OpenError`], when the tables cannot be read.
 pub fn alone(scan: impl Scan, layout: &Seats) -> Result<(Vec<RowOp>, Vec<String>), OpenError> {
-    let mut names: BTreeMap<Vec<u8>, Held> = BTreeMap::new();
+    let mut names: BTreeMap<Vec<u8>, StoredRegister> = BTreeMap::new();
     each_row(&scan, Table::Records, |key, row| {
         let held = names.entry(key.clone()).or_default();
         match row.and_then(|row| rows::decode(rows::record_key(&key).ok()?.kind, &row).ok()) {
@@ -159,7 +159,7 @@ pub fn latest_layout(scan: impl Scan) -> Result<Option<Seats>, OpenError> {
         let at = Bound::Included(&key[..]);
         Ok(scan(table, at, at, 1)?.pop().and_then(|(_, row)| row.ok()))
     };
-    let mut held = Held::default();
+    let mut held = StoredRegister::default();
     let decided = row(Table::Records)?.and_then(|row| rows::decode(Kind::Layout, &row).ok());
     decided.into_iter().for_each(|record| held.hear(record));
     let state = row(Table::Acceptors)?;

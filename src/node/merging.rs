@@ -58,7 +58,7 @@ pub struct TakenIn {
 }
 
 /// Another member's store, and what people call it.
-pub type Named = (String, Arc<dyn BlockFile>);
+pub type NamedStore = (String, Arc<dyn BlockFile>);
 
 /// Records as a store has them.
 type Records = [(RecordKey, Arc<Record>)];
@@ -71,18 +71,18 @@ struct Other {
     node: NodeId,
     store: Store,
     records: Arc<Catalog>,
-    telling: Telling,
+    source: RepairSource,
 }
 
 /// A replica that answers repair requests only.
 #[derive(Clone)]
-struct Telling {
+struct RepairSource {
     replica: Arc<Replica>,
     /// The store has lost a write: a message that is missing there need not be settled [R13].
     is_suspect: bool,
 }
 
-impl Peer for Telling {
+impl Peer for RepairSource {
     fn call(&self, _: Arc<Request>, _: Duration) -> BoxFuture<'static, Result<Reply, CallError>> {
         Box::pin(async { Err(CallError::NotAsked) })
     }
@@ -110,7 +110,7 @@ impl Peer for Telling {
 }
 
 /// What is needed to open another member's store.
-struct Reading<'a> {
+struct StoreOpener<'a> {
     keys: Keys,
     settings: &'a Settings,
     clock: Arc<dyn Clock>,
@@ -155,7 +155,7 @@ pub fn whose(
     read.map(|(identity, _)| identity.node).map_err(|error| plain(&error))
 }
 
-impl Reading<'_> {
+impl StoreOpener<'_> {
     /// Opens the store of another member. `known`: the records of the node that takes it in.
     fn open(&self, file: Arc<dyn BlockFile>, known: Arc<Catalog>) -> Result<Other, StartError> {
         let Self { keys, settings, clock, spawn } = self;
@@ -184,7 +184,7 @@ impl Reading<'_> {
             streams_max: limits::STREAMS_LOADED_MAX,
             damaged: Damaged::open(&store)?,
         });
-        Ok(Other { node, store, records, telling: Telling { replica, is_suspect } })
+        Ok(Other { node, store, records, source: RepairSource { replica, is_suspect } })
     }
 }
 
@@ -196,18 +196,18 @@ impl Reading<'_> {
 pub async fn take_in(
     parts: Parts,
     settings: &Settings,
-    others: Vec<Named>,
+    others: Vec<NamedStore>,
 ) -> Result<TakenIn, StartError> {
     let keys = Keys::derive(&parts.secret, &settings.cluster.name);
     let (clock, spawn) = (parts.clock.clone(), parts.spawn.clone());
-    let reading = Reading { keys, settings, clock, spawn };
+    let opener = StoreOpener { keys, settings, clock, spawn };
     // Read before the node starts, because it forgets them then.
     let deleted = tombstones(parts.disk.clone(), settings.store.cache_bytes)?;
     let node = Node::start(parts, unseen(settings)).await?;
     let (mut taken, mut ended) = (TakenIn::default(), Vec::new());
     for (name, file) in others {
         let known = node.registers().catalog().clone();
-        match reading.open(file, known) {
+        match opener.open(file, known) {
             Ok(other)
                 if node
                     .replication()
@@ -346,7 +346,7 @@ async fn begin_subscriptions(node: &Node, taken: &mut TakenIn) {
 /// Compares every queue and topic with the other copy, and takes in what this one lacks.
 async fn take_messages(rooms: &Replication, other: &Other, taken: &mut TakenIn) {
     let Replication { coordinator, repairer, .. } = rooms;
-    coordinator.peers().clone().insert(other.node, Arc::new(other.telling.clone()));
+    coordinator.peers().clone().insert(other.node, Arc::new(other.source.clone()));
     let replica = coordinator.replica();
     let count = async |stream: Generation| match replica.cell(stream).await {
         Ok(cell) => cell.decide(|state| state.count()),

@@ -31,7 +31,7 @@ pub(super) const STARTS_CALL: u16 = 101;
 
 /// What a node says of itself. Only appended to.
 #[derive(Debug, Serialize, Deserialize)]
-struct Told {
+struct StartNotice {
     node: NodeId,
     /// `None`: it only asks.
     start: Option<Start>,
@@ -78,7 +78,7 @@ impl Memory {
 
     /// Answers what is remembered of a node, after it has told of its start. `None`: that could not be made
     /// durable, or the node is no member.
-    async fn hear(&self, told: Told) -> Option<Remembered> {
+    async fn hear(&self, told: StartNotice) -> Option<Remembered> {
         let seats = &self.layouts.now().seats;
         if !seats.involves(told.node) {
             let is_past = seats.past.contains(&told.node);
@@ -123,7 +123,7 @@ impl Memory {
         Arc::new(move |body, _left| {
             let memory = memory.clone();
             Box::pin(async move {
-                let told = postcard::take_from_bytes::<Told>(&body).ok()?.0;
+                let told = postcard::take_from_bytes::<StartNotice>(&body).ok()?.0;
                 let answer = memory.hear(told).await?;
                 postcard::to_stdvec(&answer).ok().map(Bytes::from)
             })
@@ -132,7 +132,7 @@ impl Memory {
 }
 
 /// The answers of the nodes that answer in time.
-struct Heard {
+struct StartReplies {
     /// The nodes that answered.
     by: BTreeSet<NodeId>,
     /// What each of them remembers of the node.
@@ -149,8 +149,8 @@ async fn ask(
     node: NodeId,
     start: Option<Start>,
     (time, is_asked): (Duration, impl Fn(&NodeId) -> bool),
-) -> Heard {
-    let told = postcard::to_stdvec(&Told { node, start }).expect("a start always encodes");
+) -> StartReplies {
+    let told = postcard::to_stdvec(&StartNotice { node, start }).expect("a start always encodes");
     let told = Bytes::from(told);
     let now = layouts.now();
     let asking = now.others.iter().copied().filter(is_asked).map(|other| {
@@ -165,7 +165,7 @@ async fn ask(
     let is_past = heard.iter().any(|(_, it)| it.is_past);
     let by = heard.iter().map(|(other, _)| *other).collect();
     let starts = heard.into_iter().filter_map(|(_, it)| it.start).collect();
-    Heard { by, starts, members, is_past }
+    StartReplies { by, starts, members, is_past }
 }
 
 /// Finds out whether the node may vote: asks a majority of the members what they remember of it, and tells
@@ -246,7 +246,7 @@ impl Asking<'_> {
         &self,
         start: Option<Start>,
         is_asked: impl Fn(&NodeId) -> bool,
-    ) -> Result<Heard, StartError> {
+    ) -> Result<StartReplies, StartError> {
         let node = self.born.identity.node;
         let asked = (limits::BIRTH_ASK_TIME, is_asked);
         let heard = ask((&self.callers, self.layouts), node, start, asked).await;

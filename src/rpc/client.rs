@@ -20,12 +20,12 @@ use tokio_util::sync::CancellationToken;
 const OUTBOX: usize = 256;
 
 type Frames = Framed<Box<dyn Stream>, LengthDelimitedCodec>;
-type Answered = oneshot::Sender<Result<Bytes, CallError>>;
+type ReplySender = oneshot::Sender<Result<Bytes, CallError>>;
 
 /// What a connection is waiting for.
 #[derive(Default)]
 struct Waiting {
-    calls: BTreeMap<u64, Answered>,
+    calls: BTreeMap<u64, ReplySender>,
     /// Since when calls wait and nothing at all was read.
     silent_since: Option<Instant>,
 }
@@ -61,12 +61,12 @@ pub struct Client {
 }
 
 /// Takes the call off the list when its caller goes away, and tells the far end.
-struct Waits<'a> {
+struct CallGuard<'a> {
     id: u64,
     client: &'a Client,
 }
 
-impl Drop for Waits<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         let waited = |w: &mut Option<Waiting>| w.as_mut()?.calls.remove(&self.id);
         if self.client.pending.with(waited).is_some() {
@@ -76,12 +76,12 @@ impl Drop for Waits<'_> {
 }
 
 /// Ends the connection with the task that has this, however it ends.
-struct Ends {
+struct ConnectionGuard {
     pending: Pending,
     gone: CancellationToken,
 }
 
-impl Drop for Ends {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.pending.with(Option::take);
         self.gone.cancel();
@@ -96,7 +96,7 @@ impl Client {
         let (outbox, inbox) = mpsc::channel::<Bytes>(OUTBOX);
         let pending = Pending(Arc::new(Mutex::new(Some(Waiting::default()))));
         let gone = CancellationToken::new();
-        let ends = || Ends { pending: pending.clone(), gone: gone.clone() };
+        let ends = || ConnectionGuard { pending: pending.clone(), gone: gone.clone() };
         spawn.task(Box::pin(write(sink, inbox, ends())));
         let heard_ms = Arc::new(AtomicU64::new(0));
         let beats = Beats { heard_ms: heard_ms.clone(), outbox: outbox.downgrade() };
@@ -152,7 +152,7 @@ impl Client {
             waiting.silent_since.get_or_insert_with(Instant::now);
             Ok(())
         })?;
-        let _waits = Waits { id, client: self };
+        let _waits = CallGuard { id, client: self };
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         // Read before the call waits for the outbox, so that its age is never underrated [R54].
         let heard_ms = self.heard_ms.load(Ordering::Relaxed);
@@ -206,7 +206,11 @@ impl Caller for Client {
     }
 }
 
-async fn write(sink: SplitSink<Frames, Bytes>, inbox: mpsc::Receiver<Bytes>, ends: Ends) {
+async fn write(
+    sink: SplitSink<Frames, Bytes>,
+    inbox: mpsc::Receiver<Bytes>,
+    ends: ConnectionGuard,
+) {
     tokio::select! {
         () = write_frames(sink, inbox) => {}
         () = ends.gone.cancelled() => {}
@@ -230,7 +234,7 @@ impl Beats {
     }
 }
 
-async fn read(mut frames: SplitStream<Frames>, beats: Beats, ends: Ends) {
+async fn read(mut frames: SplitStream<Frames>, beats: Beats, ends: ConnectionGuard) {
     let reading = async {
         let quiet = limits::PEER_QUIET_TIME;
         while let Ok(Some(Ok(bytes))) = tokio::time::timeout(quiet, frames.next()).await {

@@ -55,15 +55,15 @@ impl Refused {
 
 /// One connection per node and class: a newer one replaces the older, whose far end is gone even if its
 /// end was not noticed.
-type Guests = BTreeMap<Who, (Boot, CancellationToken)>;
+type InboundConnections = BTreeMap<Who, (Boot, CancellationToken)>;
 /// A node, its class of calls, and whether it is in the cluster: the questions that it asks before it
 /// joins must not replace its connection as a member.
 type Who = (NodeId, Class, bool);
 
 struct Inside {
     doors: Doors,
-    guests: Mutex<Guests>,
-    said: Said,
+    guests: Mutex<InboundConnections>,
+    said: RefusalLog,
     /// Cancelled when this server ends: its clients connect again, and get the handlers of the next one.
     closed: CancellationToken,
 }
@@ -71,9 +71,9 @@ struct Inside {
 /// Refusals that were logged lately. A node that connects again and again, as members do at the address of
 /// one whose disk was lost, is logged once in a while.
 #[derive(Default)]
-struct Said(Mutex<BTreeMap<(IpAddr, String), Instant>>);
+struct RefusalLog(Mutex<BTreeMap<(IpAddr, String), Instant>>);
 
-impl Said {
+impl RefusalLog {
     fn is_news(&self, from: IpAddr, refused: &Refused) -> bool {
         let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         said.retain(|_, at| at.elapsed() < SAID_TIME);
@@ -95,7 +95,8 @@ const SAID_MAX: usize = 64;
 impl Doors {
     /// Serves incoming connections for ever; when this is dropped, they are closed.
     pub async fn run(self, listener: &dyn Listener) {
-        let (guests, said, closed) = (Mutex::default(), Said::default(), CancellationToken::new());
+        let (guests, said, closed) =
+            (Mutex::default(), RefusalLog::default(), CancellationToken::new());
         let inside = Arc::new(Inside { doors: self, guests, said, closed });
         let _closes = inside.closed.clone().drop_guard();
         let unknown = Arc::new(Semaphore::new(limits::PEER_HANDSHAKES_MAX));
@@ -173,7 +174,7 @@ impl Inside {
         Ok((stream, far))
     }
 
-    fn guests(&self) -> std::sync::MutexGuard<'_, Guests> {
+    fn guests(&self) -> std::sync::MutexGuard<'_, InboundConnections> {
         self.guests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -274,7 +275,7 @@ mod tests {
 
     #[test]
     fn who_knocks_again_and_again_is_named_once_and_a_crowd_does_not_fill_the_log() {
-        let said = Said::default();
+        let said = RefusalLog::default();
         let from = |last: u8| IpAddr::from([127, 0, 0, last]);
         assert!(said.is_news(from(1), &Refused::Full));
         assert!(!said.is_news(from(1), &Refused::Full));

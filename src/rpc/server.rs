@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 /// it failed half-way. It is dropped when that time is over.
 pub type Handler = Arc<dyn Fn(Bytes, Duration) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
-type Running = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
+type RunningCalls = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
 
 /// Serves one connection of a class until it ends; `handlers` by kind. When this is dropped, what
 /// runs is cancelled.
@@ -108,7 +108,7 @@ fn left_of(now: Duration, heard_ms: u64, deadline_ms: u32) -> Option<Duration> {
 /// What runs for one connection: cancelled with it, and so is the writing of answers.
 #[derive(Default)]
 struct Jobs {
-    running: Running,
+    running: RunningCalls,
     cut: CancellationToken,
 }
 
@@ -131,13 +131,13 @@ impl Drop for Jobs {
     }
 }
 
-fn is_full(running: &Running, class: Class) -> bool {
+fn is_full(running: &RunningCalls, class: Class) -> bool {
     running.lock().unwrap_or_else(PoisonError::into_inner).len() >= class.calls_max()
 }
 
 struct Job {
     id: u64,
-    running: Running,
+    running: RunningCalls,
     cancel: CancellationToken,
     outbox: mpsc::Sender<Bytes>,
 }

@@ -36,7 +36,7 @@ pub struct DatagramSender {
 }
 
 /// A sender that has shown itself genuine.
-struct Known {
+struct VerifiedSender {
     cipher: Aes256Gcm,
     epoch: u32,
     /// The highest count taken, and which of those before it: bit n is `highest - n`.
@@ -54,7 +54,7 @@ pub struct DatagramSealer {
     /// Datagrams sealed so far. It is the nonce: no two under one subkey share one.
     count: u64,
     cipher: Option<(u32, Aes256Gcm)>,
-    known: BTreeMap<DatagramSender, Known>,
+    known: BTreeMap<DatagramSender, VerifiedSender>,
     opened: u64,
 }
 
@@ -130,7 +130,7 @@ impl DatagramSealer {
                 let oldest = oldest.map(|(sender, _)| *sender)?;
                 self.known.remove(&oldest);
             }
-            self.known.insert(sender, Known { cipher, epoch, highest, taken, heard });
+            self.known.insert(sender, VerifiedSender { cipher, epoch, highest, taken, heard });
         }
         let known = self.known.get_mut(&sender)?;
         known.heard = heard;
@@ -139,7 +139,7 @@ impl DatagramSealer {
     }
 }
 
-impl Known {
+impl VerifiedSender {
     fn has_taken(&self, count: u64) -> bool {
         match self.highest.checked_sub(count) {
             None => false,

@@ -170,9 +170,9 @@ mod tests {
 
     /// Holds work back until told.
     #[derive(Default)]
-    struct Held(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
+    struct DeferredSpawn(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
 
-    impl Held {
+    impl DeferredSpawn {
         fn waiting(&self) -> usize {
             self.0.lock().unwrap().len()
         }
@@ -184,7 +184,7 @@ mod tests {
         }
     }
 
-    impl Spawn for Held {
+    impl Spawn for DeferredSpawn {
         fn task(&self, _: BoxFuture<'static, ()>) {}
         fn blocking(&self, work: Box<dyn FnOnce() + Send>) {
             self.0.lock().unwrap().push(work);
@@ -249,7 +249,7 @@ mod tests {
 
     #[tokio::test]
     async fn few_run_some_wait_and_the_rest_is_refused() {
-        let held = Arc::new(Held::default());
+        let held = Arc::new(DeferredSpawn::default());
         let spawn = Arc::clone(&held) as Arc<dyn Spawn>;
         let passwords = Passwords::new(4, spawn, Arc::new(SystemRng));
         let mut callers: Vec<_> = (0..PASSWORD_HASHES_AT_ONCE + PASSWORD_HASHES_WAITING)

@@ -18,13 +18,13 @@ const BEFORE: u8 = 1;
 const BALLOTS: [u8; PROPOSERS as usize] = [3, 5];
 
 /// A ballot, and the maker of the record that was accepted in it.
-type Held = Option<(u8, u8)>;
+type LastVote = Option<(u8, u8)>;
 
 /// How far a ballot has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Attempt {
     promised: u8,
-    found: Held,
+    found: LastVote,
     offered: Option<u8>,
     accepted: u8,
     /// The home had voted in this ballot before it forgot its promises.
@@ -34,7 +34,7 @@ struct Attempt {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    homes: [(u8, Held); HOMES as usize],
+    homes: [(u8, LastVote); HOMES as usize],
     attempts: [Attempt; PROPOSERS as usize],
     healing: Attempt,
     has_forgotten: bool,
@@ -83,7 +83,7 @@ fn plain(accepted: &Accepted) -> (u8, u8) {
 }
 
 /// Runs the product's acceptor on the state of a home.
-fn ask<T>(home: &mut (u8, Held), ask: impl FnOnce(&mut Acceptor) -> Option<T>) -> Option<T> {
+fn ask<T>(home: &mut (u8, LastVote), ask: impl FnOnce(&mut Acceptor) -> Option<T>) -> Option<T> {
     let mut acceptor = Acceptor { promised: ballot(home.0), accepted: home.1.map(accepted) };
     let answer = ask(&mut acceptor)?;
     let promised = u8::try_from(acceptor.promised.counter).unwrap();
@@ -92,7 +92,7 @@ fn ask<T>(home: &mut (u8, Held), ask: impl FnOnce(&mut Acceptor) -> Option<T>) -
 }
 
 impl Attempt {
-    fn prepare(&mut self, home: &mut (u8, Held), at: u8, counter: u8) -> Option<()> {
+    fn prepare(&mut self, home: &mut (u8, LastVote), at: u8, counter: u8) -> Option<()> {
         let told = ask(home, |acceptor| acceptor.prepare(ballot(counter)).ok())?;
         let found = latest(told.into_iter().chain(self.found.map(accepted)));
         self.found = found.as_ref().map(plain);

@@ -18,7 +18,7 @@ const BEFORE: u8 = 1;
 const PROPOSERS: u8 = 2;
 
 /// A ballot, and the maker of the record that was accepted in it.
-type Held = Option<(u8, u8)>;
+type LastVote = Option<(u8, u8)>;
 
 /// How far a proposer has come with its ballot. The first proposer goes by the first layout, the other by
 /// the second: two proposers in one layout are searched in [`super::names`].
@@ -26,7 +26,7 @@ type Held = Option<(u8, u8)>;
 struct Attempt {
     promised: u8,
     /// The latest accepted record that came with the promises.
-    found: Held,
+    found: LastVote,
     /// The maker of the record that it asks the homes to accept.
     offered: Option<u8>,
     accepted: u8,
@@ -36,7 +36,7 @@ struct Attempt {
 struct World {
     /// The layout in which each home votes: 1 while both sets decide, 2 afterwards.
     layouts: [u8; NODES as usize],
-    homes: [(u8, Held); NODES as usize],
+    homes: [(u8, LastVote); NODES as usize],
     attempts: [Attempt; PROPOSERS as usize],
     /// The homes that each home has copied from.
     told: [u8; NODES as usize],
@@ -78,12 +78,12 @@ fn ballot(counter: u8) -> Ballot {
     Ballot { counter: counter.into(), proposer: 0 }
 }
 
-fn acceptor((promised, held): (u8, Held)) -> Acceptor {
+fn acceptor((promised, held): (u8, LastVote)) -> Acceptor {
     let accepted = held.map(|(at, by)| Accepted { ballot: ballot(at), record: record(by) });
     Acceptor { promised: ballot(promised), accepted }
 }
 
-fn plain(acceptor: &Acceptor) -> (u8, Held) {
+fn plain(acceptor: &Acceptor) -> (u8, LastVote) {
     let counter = |ballot: Ballot| u8::try_from(ballot.counter).unwrap();
     let held = |it: &Accepted| (counter(it.ballot), it.record.generation.0[0]);
     (counter(acceptor.promised), acceptor.accepted.as_ref().map(held))
@@ -209,7 +209,7 @@ fn acceptor_of((at, by): (u8, u8)) -> Accepted {
     Accepted { ballot: ballot(at), record: record(by) }
 }
 
-fn plain_of(accepted: &Accepted) -> Held {
+fn plain_of(accepted: &Accepted) -> LastVote {
     plain(&Acceptor { promised: Ballot::default(), accepted: Some(accepted.clone()) }).1
 }
 

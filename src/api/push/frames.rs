@@ -288,7 +288,7 @@ frame! {
 
 /// An answer to a frame.
 #[derive(Serialize)]
-struct Answer<'a, T> {
+struct AnswerFrame<'a, T> {
     #[serde(rename = "ref", skip_serializing_if = "Option::is_none")]
     reference: Option<&'a Reference>,
     status: i32,
@@ -314,12 +314,20 @@ pub(super) struct Named {
 /// The text of an answer.
 pub(super) fn answer(reference: Option<&Reference>, outcome: &Result<Outcome, Problem>) -> String {
     match outcome {
-        Ok(Outcome::Done) => write(&Answer::<()> { reference, status: 204, body: None }),
-        Ok(Outcome::Sent(body)) => write(&Answer { reference, status: 201, body: Some(body) }),
-        Ok(Outcome::Published(body)) => write(&Answer { reference, status: 201, body: Some(body) }),
-        Ok(Outcome::Consumer(body)) => write(&Answer { reference, status: 200, body: Some(body) }),
-        Ok(Outcome::Lease(body)) => write(&Answer { reference, status: 200, body: Some(body) }),
-        Err(problem) => write(&Answer { reference, status: problem.status, body: Some(problem) }),
+        Ok(Outcome::Done) => write(&AnswerFrame::<()> { reference, status: 204, body: None }),
+        Ok(Outcome::Sent(body)) => write(&AnswerFrame { reference, status: 201, body: Some(body) }),
+        Ok(Outcome::Published(body)) => {
+            write(&AnswerFrame { reference, status: 201, body: Some(body) })
+        }
+        Ok(Outcome::Consumer(body)) => {
+            write(&AnswerFrame { reference, status: 200, body: Some(body) })
+        }
+        Ok(Outcome::Lease(body)) => {
+            write(&AnswerFrame { reference, status: 200, body: Some(body) })
+        }
+        Err(problem) => {
+            write(&AnswerFrame { reference, status: problem.status, body: Some(problem) })
+        }
     }
 }
 

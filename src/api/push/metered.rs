@@ -1,7 +1,7 @@
 //! A WebSocket's bytes, counted against the memory of request bodies while they are read.
 
 use crate::base::limits;
-use crate::httpd::body::{BodyMemory, Held};
+use crate::httpd::body::{BodyMemory, Reservation};
 use futures_util::StreamExt as _;
 use std::io;
 use std::pin::Pin;
@@ -18,7 +18,7 @@ const CONTROL_HEADER_BYTES: usize = 6;
 pub(super) struct Metered<S> {
     inner: S,
     memory: BodyMemory,
-    held: Held,
+    held: Reservation,
     bytes: usize,
     /// If not, each read yields a single byte.
     reads_ahead: bool,
@@ -57,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
     }
 
     /// Takes a message that was read out of the count, and returns its memory.
-    fn count_out(&mut self, message: &Message) -> Held {
+    fn count_out(&mut self, message: &Message) -> Reservation {
         if let Message::Ping(payload) | Message::Pong(payload) = message {
             // It may have come between the fragments of another message, which stay in memory.
             self.bytes = self.bytes.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
@@ -70,7 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
 }
 
 /// A message with the memory that it takes; `None`: the connection has ended.
-pub(super) type Incoming = Option<Result<(Message, Held), tungstenite::Error>>;
+pub(super) type Incoming = Option<Result<(Message, Reservation), tungstenite::Error>>;
 
 /// Reads the next message. Nothing is lost if the future is dropped.
 pub(super) async fn next<S: AsyncRead + AsyncWrite + Unpin>(

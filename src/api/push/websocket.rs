@@ -17,7 +17,7 @@ use crate::broker::Caller;
 use crate::broker::messages::consumers::{ConsumerTerms, Handle};
 use crate::broker::refusal::Refusal;
 use crate::broker::{Consumer, End, Farewell, ReceivedMessage, Window};
-use crate::httpd::body::{BodiesFull, BodyMemory, Held};
+use crate::httpd::body::{BodiesFull, BodyMemory, Reservation};
 use crate::httpd::in_flight::{InFlight, TooManyRequests, Working};
 use crate::httpd::upgraded::Upgrades;
 use futures_util::future::{BoxFuture, join_all};
@@ -397,7 +397,7 @@ impl Connection {
         }
     }
 
-    async fn operate(&mut self, text: &str, held: Held) -> Result<(), Leaving> {
+    async fn operate(&mut self, text: &str, held: Reservation) -> Result<(), Leaving> {
         let (reference, op) = frames::read(text);
         let outcome = match op {
             Ok(Op::Subscribe(wanted)) => self.subscribe(wanted).await,
@@ -423,7 +423,7 @@ impl Connection {
     }
 
     /// Begins what asks the broker's replicas: it runs to its end, also without the connection.
-    fn begin(&mut self, reference: Option<Reference>, op: Op, hold: (Held, Working)) {
+    fn begin(&mut self, reference: Option<Reference>, op: Op, hold: (Reservation, Working)) {
         let (broker, caller) = (self.here.app.broker.clone(), self.caller.clone());
         let (done, result) = oneshot::channel();
         let turn = self.groups.turn(&op);

@@ -73,7 +73,7 @@ pub(super) struct Access {
 }
 
 /// What flags and variables say.
-struct Said {
+struct AccessOptions {
     endpoints: Vec<Endpoint>,
     ca: Option<String>,
     token: Option<Zeroizing<String>>,
@@ -85,7 +85,7 @@ impl AccessFlags {
         profile::place(self.profile.as_deref())
     }
 
-    fn said(&self) -> anyhow::Result<Said> {
+    fn said(&self) -> anyhow::Result<AccessOptions> {
         let mut endpoints = self.endpoints.clone();
         if let (true, Some(text)) = (endpoints.is_empty(), variable(ENDPOINT_VARIABLE)) {
             let each = text.split(',').map(|one| Endpoint::parse(one.trim()));
@@ -93,7 +93,11 @@ impl AccessFlags {
         }
         let ca = self.ca.clone().or_else(|| variable(CA_VARIABLE).map(PathBuf::from));
         let ca = ca.map(|path| pem(&path)).transpose()?;
-        Ok(Said { endpoints, ca, token: secret_in(self.token_file.as_deref(), TOKEN_VARIABLE)? })
+        Ok(AccessOptions {
+            endpoints,
+            ca,
+            token: secret_in(self.token_file.as_deref(), TOKEN_VARIABLE)?,
+        })
     }
 
     /// What it takes to ask as who is logged in, or by the token given.
@@ -114,7 +118,7 @@ impl AccessFlags {
     }
 }
 
-fn choose(said: Said, profile: Option<Profile>) -> anyhow::Result<Access> {
+fn choose(said: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Access> {
     let is_chosen = !said.endpoints.is_empty();
     let Some(profile) = profile else {
         let endpoints = if is_chosen { said.endpoints } else { vec![Endpoint::parse(LOCAL)?] };
@@ -172,7 +176,7 @@ mod tests {
             token: Zeroizing::new("tts_x".to_owned()),
         };
         let ca = said_ca.map(str::to_owned);
-        let said = Said { endpoints: vec![endpoint(host)], ca, token: None };
+        let said = AccessOptions { endpoints: vec![endpoint(host)], ca, token: None };
         choose(said, Some(profile)).unwrap().token.is_some()
     }
 
@@ -189,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_token_that_was_given_wins() {
-        let said = Said {
+        let said = AccessOptions {
             endpoints: Vec::new(),
             ca: Some("own".to_owned()),
             token: Some(Zeroizing::new("ttk_x".to_owned())),

@@ -189,7 +189,7 @@ async fn follow(broker: &mut Broker, flags: &ReceiveFlags) -> Result<(), Ends> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(fails)?;
     let stop = CancellationToken::new();
     let following = async {
-        let mut held = Held::new(flags);
+        let mut held = OpenLeases::new(flags);
         let ended = held.go_on(broker, flags, &stop).await;
         let given = give_back(broker, &flags.source, &held.receipts).await;
         ended.and(given)
@@ -228,14 +228,14 @@ async fn unread() {
 
 /// The messages that `--follow` has shown and nobody has settled: their leases are extended, so that
 /// each is shown once. At most as many as one request can extend.
-struct Held {
+struct OpenLeases {
     receipts: Vec<String>,
     lease_seconds: i32,
     /// When their leases are extended next: a third of the time is over then.
     due: Instant,
 }
 
-impl Held {
+impl OpenLeases {
     fn new(flags: &ReceiveFlags) -> Self {
         let lease_seconds = flags.lease.unwrap_or(FOLLOW_LEASE);
         let mut held = Self { receipts: Vec::new(), lease_seconds, due: Instant::now() };
