@@ -138,13 +138,13 @@ fn field_fault(path: &str, message: &str) -> Problem {
 }
 
 /// A successful answer with a body.
-pub struct Answer<T> {
+pub struct JsonResponse<T> {
     status: StatusCode,
     etag: Option<String>,
     value: T,
 }
 
-impl<T> Answer<T> {
+impl<T> JsonResponse<T> {
     /// 200.
     pub fn ok(value: T) -> Self {
         Self { status: StatusCode::OK, etag: None, value }
@@ -168,7 +168,7 @@ impl<T> Answer<T> {
     }
 }
 
-impl<T: Serialize + Send> IntoResponse for Answer<T> {
+impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
     fn into_response(self) -> Response {
         let body = serde_json::to_vec(&self.value).expect("answers are plain data");
         let mut response = Response::builder().status(self.status).content_type(JSON).body(body);
@@ -179,7 +179,7 @@ impl<T: Serialize + Send> IntoResponse for Answer<T> {
     }
 }
 
-impl<T: Type> ApiResponse for Answer<T> {
+impl<T: Type> ApiResponse for JsonResponse<T> {
     fn meta() -> MetaResponses {
         success(200, vec![MetaMediaType { content_type: JSON, schema: T::schema_ref() }])
     }

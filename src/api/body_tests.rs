@@ -178,7 +178,7 @@ async fn answers_leave_absent_fields_out() {
     let bytes = broker::Body::Binary(bytes::Bytes::from_static(&[0, 255]));
     let messages = vec![message(broker::Body::Text("é".into()), Some("r")), message(bytes, None)];
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
-    let mut response = Answer::ok(ReceiveResponse { messages }).etag("abc").into_response();
+    let mut response = JsonResponse::ok(ReceiveResponse { messages }).etag("abc").into_response();
     assert_eq!((response.status(), response.content_type()), (StatusCode::OK, Some(JSON)));
     assert_eq!(response.header("etag"), Some("\"abc\""));
     let body = response.take_body().into_string().await.unwrap();

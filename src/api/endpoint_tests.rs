@@ -318,7 +318,7 @@ fn known(mut request: Request) -> Request {
 }
 
 #[tokio::test]
-async fn a_stranger_gets_no_further_than_the_door() {
+async fn an_unauthenticated_request_does_not_reach_the_handler() {
     let inside = behind(|_| async { panic!("a stranger came in") });
     let seen = ask(&inside, send(Method::PUT, "/v1/queues/a", "application/json", "{}")).await;
     assert_eq!((seen.status, seen.problem().0.as_str()), (401, "unauthenticated"));
@@ -326,7 +326,7 @@ async fn a_stranger_gets_no_further_than_the_door() {
 }
 
 #[tokio::test]
-async fn memory_for_large_bodies_is_for_those_who_are_known() {
+async fn only_authenticated_callers_may_send_large_bodies() {
     let told = behind(|request: Request| async move {
         let limit = request.data::<httpd::body::BodyLimit>().map(|limit| limit.0);
         Ok(Response::builder().body(format!("{limit:?}")))

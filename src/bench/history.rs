@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_who_did_what_when() {
+    fn a_history_line_names_client_operation_and_time() {
         let kept = Kept::default();
         let history = History::new(Some(Box::new(kept.clone())));
         let span = Span { process: 3, invoked_ns: 5, returned_ns: 8 };

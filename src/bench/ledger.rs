@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_is_told_when_the_last_one_came() {
+    async fn the_ledger_wakes_its_waiter_when_the_last_message_arrives() {
         let ledger = Ledger::new(1);
         ledger.attempt(0, 2);
         let number = |seq| MessageNumber { producer: 0, seq };

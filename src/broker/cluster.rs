@@ -6,7 +6,7 @@ pub(super) mod resting;
 pub(super) mod stepping_back;
 
 use super::access::Access;
-use super::{Answer, BrokerParts, Caller, Page};
+use super::{BrokerParts, BrokerResult, Caller, Page};
 use crate::base::ids::NodeId;
 use crate::base::names::Zone;
 use crate::base::seams::Rng;
@@ -134,7 +134,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`.
-    pub async fn list_workers(&self, by: &Caller) -> Answer<Page<(String, WorkerState)>> {
+    pub async fn list_workers(&self, by: &Caller) -> BrokerResult<Page<(String, WorkerState)>> {
         self.access.confirm_admin(by).await?;
         Ok(Page { items: self.roster.all(), next: None })
     }

@@ -1,7 +1,7 @@
 //! Cursors: where the next page of a list begins. Each has a MAC, and is valid only for the list and the
 //! filters that it was made for.
 
-use super::{Answer, Page, Refusal};
+use super::{BrokerResult, Page, Refusal};
 use crate::base::limits::PAGE_MAX;
 use crate::security::Keys;
 use base64::Engine as _;
@@ -42,7 +42,7 @@ impl<'a> List<'a> {
     ///
     /// # Errors
     /// `Invalid` when the cursor was not made for this list.
-    pub fn after(&self, keys: &Keys, cursor: Option<&str>) -> Answer<Option<Vec<u8>>> {
+    pub fn after(&self, keys: &Keys, cursor: Option<&str>) -> BrokerResult<Option<Vec<u8>>> {
         let Some(cursor) = cursor else { return Ok(None) };
         match self.open(keys, cursor) {
             Some(last) => Ok(Some(last)),
@@ -79,7 +79,7 @@ impl<'a> List<'a> {
 }
 
 /// Checks how many items a page shall have.
-pub(crate) fn page_limit(limit: i32) -> Answer<usize> {
+pub(crate) fn page_limit(limit: i32) -> BrokerResult<usize> {
     match usize::try_from(limit) {
         Ok(count) if (1..=PAGE_MAX).contains(&limit) => Ok(count),
         _ => {

@@ -77,7 +77,7 @@ async fn r41_that_nothing_is_to_be_changed_is_asked_of_the_homes() {
 
 /// The node dropped the grant of a user that it did not know yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r40_a_change_of_grants_drops_none_of_a_user_of_whom_it_has_not_heard() {
+async fn r40_a_change_of_grants_keeps_those_of_a_user_not_yet_known_here() {
     let nodes = Nodes::default();
     let (broker, _other) = (broker_among(&nodes), nodes.start(MEMBERS[1]));
     let root = user(&broker, "root").await;

@@ -65,7 +65,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// What an operation of the broker answers.
-pub type Answer<T> = Result<T, Refusal>;
+pub type BrokerResult<T> = Result<T, Refusal>;
 
 /// Settings that the rules depend on.
 #[derive(Clone, Debug)]
@@ -247,7 +247,7 @@ pub fn etag(record: &Record) -> String {
 }
 
 /// Checks `If-Match` (without its quotes; `*` fits all).
-pub(crate) fn check_if_match(if_match: Option<&str>, record: &Record) -> Answer<()> {
+pub(crate) fn check_if_match(if_match: Option<&str>, record: &Record) -> BrokerResult<()> {
     match if_match {
         Some(wanted) if wanted != "*" && wanted != etag(record) => Err(Refusal::PreconditionFailed),
         _ => Ok(()),

@@ -1,6 +1,6 @@
 //! What queues and topics have in common: a name, an owner, grants, and messages under a key.
 
-use super::{Answer, Refusal};
+use super::{BrokerResult, Refusal};
 use crate::base::ids::UserId;
 use crate::base::names::{QueueName, TopicName};
 use crate::metadata::Catalog;
@@ -31,7 +31,7 @@ pub trait Object: Clone + Send + Sync {
     ///
     /// # Errors
     /// `Invalid`: it is no name.
-    fn key(name: &str) -> Answer<RecordKey>;
+    fn key(name: &str) -> BrokerResult<RecordKey>;
     /// The record keys and records of a user's live queues or topics, in the order of names.
     fn owned_by(catalog: &Catalog, user: UserId) -> Vec<(RecordKey, Arc<Record>)>;
 
@@ -77,7 +77,7 @@ macro_rules! object {
             fn into_value(self) -> Value {
                 Value::$type(self)
             }
-            fn key(name: &str) -> Answer<RecordKey> {
+            fn key(name: &str) -> BrokerResult<RecordKey> {
                 let name = $name::parse(name);
                 let name = name.map_err(|e| Refusal::invalid($field, "name", e.to_string()))?;
                 Ok(RecordKey::new(Kind::$type, name.as_str()))

@@ -14,7 +14,7 @@ use super::access::users::user_in_path;
 use super::cursors::{List, page_limit};
 use super::object::Object;
 use super::records::{Records, Step};
-use super::{Answer, BrokerParts, Caller, Difference, Entry, Fault, Page, Refusal};
+use super::{BrokerParts, BrokerResult, Caller, Difference, Entry, Fault, Page, Refusal};
 use crate::base::ids::{Generation, UserId};
 use crate::base::seams::{Clock, Rng};
 use crate::metadata::{Catalog, Draft, Registers};
@@ -30,13 +30,13 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// The object of a live record.
-pub(super) fn live<T: Object>(latest: Option<&Arc<Record>>) -> Answer<(&Arc<Record>, &T)> {
+pub(super) fn live<T: Object>(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &T)> {
     let latest = latest.filter(|record| record.state == State::Live).ok_or(T::NOT_FOUND)?;
     Ok((latest, T::of(&latest.value).ok_or(T::NOT_FOUND)?))
 }
 
 /// A live object with its name.
-pub(super) fn entry<T: Object>(key: &RecordKey, record: Arc<Record>) -> Answer<Entry<T>> {
+pub(super) fn entry<T: Object>(key: &RecordKey, record: Arc<Record>) -> BrokerResult<Entry<T>> {
     let value = live::<T>(Some(&record))?.1.clone();
     Ok(Entry { name: name_of(key), record, value })
 }
@@ -93,8 +93,8 @@ impl Objects {
     pub(super) async fn object_named<T: Object>(
         &self,
         name: &str,
-        admit: impl Fn(&Record, &T) -> Answer<()> + Sync,
-    ) -> Answer<(RecordKey, Arc<Record>)> {
+        admit: impl Fn(&Record, &T) -> BrokerResult<()> + Sync,
+    ) -> BrokerResult<(RecordKey, Arc<Record>)> {
         let key = T::key(name)?;
         let judge = || {
             let record = self.catalog.live(&key).ok_or(T::NOT_FOUND)?;
@@ -105,7 +105,7 @@ impl Objects {
     }
 
     /// A queue or a topic, for callers with any right on it.
-    async fn get_object<T: Object>(&self, by: &Caller, name: &str) -> Answer<Entry<T>> {
+    async fn get_object<T: Object>(&self, by: &Caller, name: &str) -> BrokerResult<Entry<T>> {
         let admit = |_: &Record, object: &T| self.access.require_any(by, object);
         let (key, record) = self.object_named(name, admit).await?;
         entry(&key, record)
@@ -118,9 +118,9 @@ impl Objects {
         by: &Caller,
         key: &RecordKey,
         related: &[RecordKey],
-        compare: impl Fn(&T) -> Answer<Vec<Difference>> + Sync,
-        draft: impl Fn(Option<&Arc<Record>>) -> Answer<Draft> + Sync,
-    ) -> Answer<(bool, Entry<T>)> {
+        compare: impl Fn(&T) -> BrokerResult<Vec<Difference>> + Sync,
+        draft: impl Fn(Option<&Arc<Record>>) -> BrokerResult<Draft> + Sync,
+    ) -> BrokerResult<(bool, Entry<T>)> {
         let mut created = false;
         let rule = |latest: Option<&Arc<Record>>| {
             created = latest.is_none_or(|latest| latest.state == State::Free);
@@ -151,7 +151,11 @@ impl Objects {
     }
 
     /// The stream of a queue or a topic, as operations see it.
-    pub(super) fn stream_of<T: Object>(&self, record: &Record, object: &T) -> Answer<StreamRef> {
+    pub(super) fn stream_of<T: Object>(
+        &self,
+        record: &Record,
+        object: &T,
+    ) -> BrokerResult<StreamRef> {
         let replicas = usize::try_from(object.replicas()).unwrap_or(1);
         let (generation, version) = (record.generation, record.version);
         let stream = self.coordinator.stream(generation, version, object.data_key(), replicas);
@@ -186,7 +190,7 @@ impl Objects {
         key: &RecordKey,
         from: UserId,
         to: UserId,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = live::<T>(latest)?;
             if object.owner() != from {
@@ -209,7 +213,7 @@ impl Objects {
         prefix: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Entry<T>>> {
+    ) -> BrokerResult<Page<Entry<T>>> {
         let limit = page_limit(limit)?;
         let owner_id = match owner {
             Some(owner) => Some(self.owner_named(by, owner)?),
@@ -231,7 +235,7 @@ impl Objects {
         Ok(list.page(&self.keys, found, limit, name))
     }
 
-    fn owner_named(&self, by: &Caller, owner: &str) -> Answer<Option<UserId>> {
+    fn owner_named(&self, by: &Caller, owner: &str) -> BrokerResult<Option<UserId>> {
         if owner == "me" {
             return Ok(Some(by.user));
         }

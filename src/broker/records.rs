@@ -7,7 +7,7 @@
 //! A change applies a rule to the latest version, writes the result by compare-and-swap, and starts again
 //! after a conflict. So without `If-Match` the last writer wins, per field.
 
-use super::{Answer, BrokerParts, Refusal, refusal_of_change};
+use super::{BrokerParts, BrokerResult, Refusal, refusal_of_change};
 use crate::base::ids::Generation;
 use crate::base::rules::{Rule, rule_on};
 use crate::metadata::{Catalog, ChangeError, Draft, Registers};
@@ -32,9 +32,12 @@ pub(crate) enum Step {
 }
 
 /// Decides what becomes of a record's latest version. It may be called several times for one change.
-pub(crate) trait ChangeRule: FnMut(Option<&Arc<Record>>) -> Answer<Step> + Send {}
+pub(crate) trait ChangeRule:
+    FnMut(Option<&Arc<Record>>) -> BrokerResult<Step> + Send
+{
+}
 
-impl<F: FnMut(Option<&Arc<Record>>) -> Answer<Step> + Send> ChangeRule for F {}
+impl<F: FnMut(Option<&Arc<Record>>) -> BrokerResult<Step> + Send> ChangeRule for F {}
 
 /// Reads and changes records for the other parts of the broker.
 pub struct Records {
@@ -55,8 +58,8 @@ impl Records {
     pub(crate) async fn look_up<T>(
         &self,
         keys: &[RecordKey],
-        judge: impl Fn() -> Answer<T> + Send,
-    ) -> Answer<T> {
+        judge: impl Fn() -> BrokerResult<T> + Send,
+    ) -> BrokerResult<T> {
         self.refresh(keys).await?;
         if let Ok(found) = judge() {
             return Ok(found);
@@ -66,18 +69,22 @@ impl Records {
     }
 
     /// The live record under a key; the refusal `missing` if its homes have none either.
-    pub(crate) async fn find(&self, key: &RecordKey, missing: Refusal) -> Answer<Arc<Record>> {
+    pub(crate) async fn find(
+        &self,
+        key: &RecordKey,
+        missing: Refusal,
+    ) -> BrokerResult<Arc<Record>> {
         self.look_up(from_ref(key), || self.catalog.live(key).ok_or_else(|| missing.clone())).await
     }
 
     /// Brings this node's copy of a record up to the latest decided version.
-    pub(crate) async fn confirm(&self, key: &RecordKey) -> Answer<()> {
+    pub(crate) async fn confirm(&self, key: &RecordKey) -> BrokerResult<()> {
         // Boxed: few requests get here, and all would carry the size of this future.
         self.registers.confirm(key).boxed().await.map_err(|error| refusal_of_change(&error))
     }
 
     /// Brings this node's copies of several records up to their latest decided versions.
-    pub(crate) async fn confirm_all(&self, keys: &[RecordKey]) -> Answer<()> {
+    pub(crate) async fn confirm_all(&self, keys: &[RecordKey]) -> BrokerResult<()> {
         for key in keys {
             self.confirm(key).await?;
         }
@@ -85,7 +92,7 @@ impl Records {
     }
 
     /// Asks for those records of which this node may have missed a revocation; usually for none.
-    pub(crate) async fn refresh(&self, keys: &[RecordKey]) -> Answer<()> {
+    pub(crate) async fn refresh(&self, keys: &[RecordKey]) -> BrokerResult<()> {
         for key in keys {
             self.registers.ensure(key).await.map_err(|error| refusal_of_change(&error))?;
         }
@@ -99,7 +106,7 @@ impl Records {
         &self,
         key: &RecordKey,
         rule: impl ChangeRule,
-    ) -> Answer<Arc<Record>> {
+    ) -> BrokerResult<Arc<Record>> {
         self.alter_with(key, &[], rule).await
     }
 
@@ -109,7 +116,7 @@ impl Records {
         key: &RecordKey,
         related: &[RecordKey],
         mut rule: impl ChangeRule,
-    ) -> Answer<Arc<Record>> {
+    ) -> BrokerResult<Arc<Record>> {
         self.refresh(related).await?;
         if is_live(self.catalog.get(key).as_ref()) {
             self.refresh(from_ref(key)).await?;
@@ -123,7 +130,7 @@ impl Records {
         key: &RecordKey,
         mut unconfirmed: &[RecordKey],
         rule: &mut dyn ChangeRule,
-    ) -> Answer<Arc<Record>> {
+    ) -> BrokerResult<Arc<Record>> {
         let mut overtaken: Option<(ChangeError, Generation)> = None;
         let first = self.catalog.get(key);
         let mut is_sure = false;
@@ -168,7 +175,7 @@ impl Records {
     }
 
     /// Frees a record, whatever its version. Answers whether it was in use until now.
-    pub(crate) async fn free(&self, key: &RecordKey) -> Answer<bool> {
+    pub(crate) async fn free(&self, key: &RecordKey) -> BrokerResult<bool> {
         for _ in 0..TRIES_MAX {
             // `None` means free, too: freed sessions and API keys are forgotten.
             let latest = self.catalog.get(key).filter(|record| record.state != State::Free);
@@ -182,7 +189,7 @@ impl Records {
 
     /// Frees the record of a credential. If it is free already, waits until no node accepts the credential
     /// any more: the request that freed it may still be waiting for that [R42].
-    pub(crate) async fn revoke(&self, key: &RecordKey) -> Answer<()> {
+    pub(crate) async fn revoke(&self, key: &RecordKey) -> BrokerResult<()> {
         match self.free(key).await? {
             true => Ok(()),
             false => self.await_known(key).await,
@@ -190,7 +197,7 @@ impl Records {
     }
 
     /// Waits until no other node can still act on an older version of a record than this node's.
-    pub(crate) async fn await_known(&self, key: &RecordKey) -> Answer<()> {
+    pub(crate) async fn await_known(&self, key: &RecordKey) -> BrokerResult<()> {
         self.registers.await_known(key).await.map_err(|error| refusal_of_change(&error))
     }
 
@@ -200,7 +207,7 @@ impl Records {
         key: &RecordKey,
         version: u64,
         next: Draft,
-    ) -> Answer<Option<Arc<Record>>> {
+    ) -> BrokerResult<Option<Arc<Record>>> {
         match self.registers.change(key.clone(), version, next).await {
             Ok(record) => Ok(Some(record)),
             Err(ChangeError::Conflict(_) | ChangeError::Overtaken) => Ok(None),
@@ -210,9 +217,9 @@ impl Records {
 
     /// Frees many records at once, so that they share commits. Answers how many were in use; the
     /// first refusal when there was one, but only after all were tried.
-    pub(crate) async fn free_all(&self, keys: Vec<RecordKey>) -> Answer<usize> {
+    pub(crate) async fn free_all(&self, keys: Vec<RecordKey>) -> BrokerResult<usize> {
         let freed = join_all(keys.iter().map(|key| self.free(key))).await;
-        let freed: Vec<bool> = freed.into_iter().collect::<Answer<_>>()?;
+        let freed: Vec<bool> = freed.into_iter().collect::<BrokerResult<_>>()?;
         Ok(freed.into_iter().filter(|freed| *freed).count())
     }
 }

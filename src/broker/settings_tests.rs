@@ -109,7 +109,7 @@ async fn try_receive(
     broker: &Broker,
     by: &Caller,
     request: ReceiveRequest,
-) -> Answer<Vec<ReceivedMessage>> {
+) -> BrokerResult<Vec<ReceivedMessage>> {
     broker.messages.receive(by, Source::Queue("q"), request, || {}).await
 }
 
@@ -392,7 +392,7 @@ async fn a_queue_without_dedup_refuses_keys() {
 }
 
 #[tokio::test]
-async fn who_waits_at_a_paused_queue_gets_its_messages_when_it_goes_on() {
+async fn a_waiting_receive_gets_messages_when_a_paused_queue_resumes() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange { paused: Some(true), ..NONE }).await.unwrap();

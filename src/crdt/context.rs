@@ -75,7 +75,7 @@ impl DotSet {
         self.numbered.iter().filter(|(_, set)| !set.is_all()).map(|(origin, _)| *origin)
     }
 
-    /// Marks an origin as over, and with it every earlier start of its node with the same `road`.
+    /// Marks an origin as over, and with it every earlier start of its node with the same `route`.
     pub fn end(&mut self, origin: Origin) {
         if self.is_over(origin) {
             return;
@@ -99,14 +99,14 @@ impl DotSet {
         self.ended(origin).is_some_and(|ended| ended.boot >= origin.boot)
     }
 
-    /// The last start that is over, of an origin's node with its `road`.
+    /// The last start that is over, of an origin's node with its `route`.
     fn ended(&self, origin: Origin) -> Option<Origin> {
         // The starts before it have no entry.
         let (first, set) = self.lives(Origin { boot: Boot(u64::MAX), ..origin }).next()?;
         set.is_all().then_some(*first)
     }
 
-    /// The starts of an origin's node with its `road`, up to that origin.
+    /// The starts of an origin's node with its `route`, up to that origin.
     fn lives(&self, last: Origin) -> impl Iterator<Item = (&Origin, &IntervalSet)> {
         self.numbered.range(Origin { boot: Boot(0), ..last }..=last)
     }
@@ -147,14 +147,14 @@ impl DotSet {
     /// The greatest minted number of a node's boot; 0 when it has none, or is over.
     #[must_use]
     pub fn high(&self, node: NodeId, boot: Boot) -> u64 {
-        let set = self.numbered.get(&Origin { road: None, node, boot });
+        let set = self.numbered.get(&Origin { route: None, node, boot });
         set.filter(|set| !set.is_all()).and_then(IntervalSet::max).unwrap_or(0)
     }
 
     /// The highest boot seen of a node [R17: Stores from a lower one are refused].
     #[must_use]
     pub fn highest_boot(&self, node: NodeId) -> Option<Boot> {
-        let origin = |boot| Origin { road: None, node, boot: Boot(boot) };
+        let origin = |boot| Origin { route: None, node, boot: Boot(boot) };
         let of_node = origin(0)..=origin(u64::MAX);
         self.numbered.range(of_node).next_back().map(|(origin, _)| origin.boot)
     }
@@ -163,8 +163,8 @@ impl DotSet {
     pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
         let numbered =
             self.numbered.iter().filter(|(_, set)| !set.is_all()).flat_map(|(origin, set)| {
-                let Origin { road, node, boot } = *origin;
-                set.intervals().flat_map(|(first, last)| first..=last).map(move |seq| match road {
+                let Origin { route, node, boot } = *origin;
+                set.intervals().flat_map(|(first, last)| first..=last).map(move |seq| match route {
                     None => Dot::Minted { node, boot, seq },
                     Some((link, hop)) => Dot::Derived { link, hop, node, boot, seq },
                 })
@@ -272,7 +272,7 @@ fn canonical<'de, D: Deserializer<'de>>(
     let numbered = BTreeMap::<Origin, IntervalSet>::deserialize(from)?;
     let mut before: Option<Origin> = None;
     for (origin, set) in &numbered {
-        let is_first = before.is_none_or(|it| (it.road, it.node) != (origin.road, origin.node));
+        let is_first = before.is_none_or(|it| (it.route, it.node) != (origin.route, origin.node));
         if set.is_empty() || (set.contains(0) && !(set.is_all() && is_first)) {
             return Err(D::Error::custom("an origin has no number, or 0, or is over twice"));
         }
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn what_a_replica_says_it_has_seen_is_small() {
         let bytes = |set: &DotSet| postcard::to_stdvec(set).unwrap().len();
-        let origin = |boot| Origin { road: None, node: NodeId(u64::MAX), boot: Boot(boot) };
+        let origin = |boot| Origin { route: None, node: NodeId(u64::MAX), boot: Boot(boot) };
         let mut set = DotSet::new();
         set.insert_range(origin(12), 1, 1_000_000);
         let one = bytes(&set);
@@ -330,8 +330,8 @@ mod tests {
             match n.checked_sub(90) {
                 None => _ = set.insert(dot(*n)),
                 Some(n) => {
-                    let road = (n % 4 == 0).then_some((LinkId([1; 16]), 1));
-                    set.end(Origin { road, node: NodeId(n % 3), boot: Boot(n / 3 % 2) });
+                    let route = (n % 4 == 0).then_some((LinkId([1; 16]), 1));
+                    set.end(Origin { route, node: NodeId(n % 3), boot: Boot(n / 3 % 2) });
                 }
             }
         }
@@ -381,7 +381,7 @@ mod tests {
 
         /// An origin that is over is news only to a set that does not know it.
         #[test]
-        fn nothing_is_news_to_who_has_it(a in prop::collection::vec(0..102u64, 0..60),
+        fn a_set_finds_no_news_in_dots_that_it_contains(a in prop::collection::vec(0..102u64, 0..60),
                                          b in prop::collection::vec(0..102u64, 0..60)) {
             let (a, b) = (set(&a), set(&b));
             let mut all = a.clone();
@@ -415,7 +415,7 @@ mod tests {
 
     #[test]
     fn f16_one_entry_stands_for_all_lives_that_are_over() {
-        let origin = |boot| Origin { road: None, node: NodeId(1), boot: Boot(boot) };
+        let origin = |boot| Origin { route: None, node: NodeId(1), boot: Boot(boot) };
         let mut set = DotSet::new();
         (1..100).for_each(|boot| set.insert_range(origin(boot), 1, boot));
         set.end(origin(98));

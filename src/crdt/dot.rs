@@ -57,7 +57,7 @@ pub enum Dot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
     /// The link and hop of copies; none: minted.
-    pub road: Option<(LinkId, u8)>,
+    pub route: Option<(LinkId, u8)>,
     /// The node.
     pub node: NodeId,
     /// Its boot.
@@ -107,9 +107,9 @@ impl Dot {
     #[must_use]
     pub fn origin(self) -> Option<(Origin, u64)> {
         match self {
-            Self::Minted { node, boot, seq } => Some((Origin { road: None, node, boot }, seq)),
+            Self::Minted { node, boot, seq } => Some((Origin { route: None, node, boot }, seq)),
             Self::Derived { link, hop, node, boot, seq } => {
-                Some((Origin { road: Some((link, hop)), node, boot }, seq))
+                Some((Origin { route: Some((link, hop)), node, boot }, seq))
             }
             Self::Keyed(_) => None,
         }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn f17_a_copy_is_named_by_its_source_its_road_and_its_hop() {
+    fn f17_a_copy_is_named_by_its_source_its_link_and_its_hop() {
         let source = Dot::Minted { node: NodeId(1), boot: Boot(2), seq: 3 };
         let (link, other) = (LinkId([1; 16]), [2; 32]);
         let copy = source.copied_by(link, 1, &ONE);

@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_is_replaced_by_whoever_comes_next() {
+    fn the_share_of_a_leaving_member_goes_to_the_remaining_ones() {
         let before = seats(1..8);
         let joint = before.ordered(Order::Drain(NodeId(3)), KEPT).unwrap();
         let copiers = Placement::new(&joint).copiers();
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn who_rests_keeps_its_seat_and_replicates_nothing() {
+    fn a_resting_member_keeps_its_seat_and_replicates_nothing() {
         let before = seats(1..5);
         let joint = before.ordered(rest(3), KEPT).unwrap();
         assert!(!Placement::new(&joint).copiers().contains(&NodeId(3)), "it is away");
@@ -624,7 +624,7 @@ mod tests {
 
     /// With two replicas a quorum needs both, and one of them may be lost just then.
     #[test]
-    fn g19_who_returns_is_a_replica_at_once_where_the_others_are_two() {
+    fn g19_a_returning_member_is_a_replica_at_once_beside_two_others() {
         let [a, b, c] = [1, 2, 3].map(NodeId);
         let rested = carried_out(&seats(1..4).ordered(rest(3), KEPT).unwrap());
         let returns = rested.ordered(Order::Wake(c), KEPT).unwrap();
@@ -652,7 +652,7 @@ mod tests {
 
     /// If the seat still counted as returning, the replicas would not be those that the change named.
     #[test]
-    fn who_returns_and_is_called_off_rests_again() {
+    fn a_member_rests_again_when_its_return_is_called_off() {
         let rested = carried_out(&seats(1..4).ordered(rest(3), KEPT).unwrap());
         let returns = rested.ordered(Order::Wake(NodeId(3)), KEPT).unwrap();
         assert_eq!(returns.seat_of(NodeId(3)).map(|seat| seat.returns), Some(returns.version));
@@ -668,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn f22_who_gives_up_what_is_lost_keeps_what_was_copied() {
+    fn f22_giving_up_a_lost_member_keeps_the_copies_made_so_far() {
         let ordered = seats(1..4).ordered(replace(3, 9), KEPT).unwrap();
         let anew = ordered.ordered(replace(3, 9), LOST).unwrap();
         let lost = anew.change.as_ref().unwrap().lost.clone();
@@ -676,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_back_has_its_own_rest_called_off() {
+    fn a_returning_member_calls_off_its_own_rest() {
         let joint = seats(1..5).ordered(rest(3), KEPT).unwrap();
         let is_put_to_rest = |it: &Seats| [2, 3].map(|node| it.is_put_to_rest(NodeId(node)));
         assert_eq!(is_put_to_rest(&joint), [false, true]);
@@ -688,7 +688,7 @@ mod tests {
 
     /// Two members that are away must not call off each other's rest again and again.
     #[test]
-    fn who_rests_does_not_hold_up_others_that_do_or_people() {
+    fn a_rest_under_way_blocks_neither_other_rests_nor_operator_orders() {
         let one = seats(1..5).ordered(rest(3), KEPT).unwrap();
         let two = one.ordered(rest(2), KEPT).unwrap();
         assert_eq!(carried_out(&two).resting(), [2, 3].map(NodeId).into());
@@ -724,7 +724,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_unfit_is_told_why() {
+    fn an_unfit_order_is_refused_with_its_reason() {
         let before = seats(1..4);
         let fails = |seats: &Seats, order| seats.ordered(order, KEPT).err();
         assert_eq!(fails(&before, replace(7, 8)), Some(Unfit::NoMember));

@@ -130,7 +130,7 @@ proptest! {
 }
 
 #[test]
-fn who_was_away_for_long_says_nothing_of_the_starts_since() {
+fn a_start_older_than_the_stored_history_is_not_reported_as_missing() {
     let mut starts = Starts::default();
     let start = |boot| Start { boot: Boot(boot), life: boot * 7, commit: boot };
     (1..=100).for_each(|boot| starts.begin(start(boot)));

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_on_and_on_hears_everything_once() {
+    fn paging_through_the_feed_yields_each_change_once() {
         let feed = Feed::new(7);
         for n in 0..25 {
             feed.note(key(n), 1);

@@ -185,7 +185,7 @@ mod tests {
 
     /// Two of three members had decided the record. One of them has left, and the other one leaves now.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn f22_whoever_stays_takes_over_what_only_those_who_leave_have() {
+    async fn f22_a_remaining_home_copies_votes_that_only_leaving_homes_have() {
         let Leaving { leaves, stays, key, record, view, .. } = &Leaving::begin().await;
         leaves.homes.learn(vec![(key.clone(), record.clone())]).await.unwrap();
         stays.take_over(MEMBERS[0], *view).await.unwrap();
@@ -194,7 +194,7 @@ mod tests {
 
     /// A queue may have messages before all of its record's homes know that it is decided.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn f22_whoever_copies_hears_of_what_was_decided_just_now() {
+    async fn f22_a_copying_home_learns_a_record_that_was_just_decided() {
         let Leaving { stays, key, record, view, .. } = &Leaving::begin().await;
         stays.take_over(MEMBERS[0], *view).await.unwrap();
         assert_eq!(stays.catalog().get(key).as_ref(), Some(record));

@@ -187,7 +187,7 @@ mod tests {
     use std::net::SocketAddr;
 
     #[test]
-    fn who_is_neither_in_gossip_nor_in_the_layout_has_no_address() {
+    fn a_node_in_neither_gossip_nor_the_layout_has_no_address() {
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let member = |port| Member {
             boot: Boot(1),

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn f4_who_had_a_message_before_it_died_and_was_taken_away_comes_too_late() {
+    fn f4_an_earlier_holder_cannot_acknowledge_a_dead_letter_that_was_moved() {
         let death = Death { reason: DeathReason::MaxFailures, died_ms: 7 };
         let moved = Attempt { death: Some(death), ..attempt(Y, 6, Hold::Leased { until_ms: 100 }) };
         let told = |by, counter| {

@@ -134,8 +134,8 @@ impl Replica {
             RepairRequest::Gaps(stream, below) => {
                 self.tell(stream, |s, _| told(s.gaps(&below, GAPS_MAX), RepairAnswer::Gaps)).await
             }
-            RepairRequest::Lives(stream, road) => {
-                self.tell(stream, |s, _| told(s.lives(road), RepairAnswer::Lives)).await
+            RepairRequest::Lives(stream, route) => {
+                self.tell(stream, |s, _| told(s.lives(route), RepairAnswer::Lives)).await
             }
             RepairRequest::Slots(asker, digests) => self.slots_apart(asker, &digests),
             RepairRequest::Idle(streams) => self.tell_idle(streams).await,

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knocks_again_and_again_is_named_once_and_a_crowd_does_not_fill_the_log() {
+    fn refused_peers_are_logged_once_each_and_do_not_flood_the_log() {
         let said = RefusalLog::default();
         let from = |last: u8| IpAddr::from([127, 0, 0, last]);
         assert!(said.is_news(from(1), &Refused::Full));

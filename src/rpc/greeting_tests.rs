@@ -18,7 +18,7 @@ async fn meet(
 }
 
 #[tokio::test]
-async fn both_ends_learn_who_the_other_is() {
+async fn both_ends_learn_the_identity_of_their_peer() {
     let (seen, welcome) = meet(HERE, THERE, NodeId(2), Some(NodeId(1))).await;
     assert_eq!(seen.unwrap(), THERE.greeting(Class::Repair, None));
     assert_eq!(welcome.unwrap(), HERE.greeting(Class::Repair, Some(NodeId(2))));
@@ -32,7 +32,7 @@ async fn another_cluster_is_refused_at_both_ends() {
 }
 
 #[tokio::test]
-async fn f13_whoever_is_in_no_cluster_may_ask_and_is_not_asked() {
+async fn f13_a_node_without_a_cluster_may_make_control_calls_and_is_not_called() {
     let unborn = Myself { cluster: NO_CLUSTER, ..HERE };
     for there in [THERE, Myself { cluster: NO_CLUSTER, ..THERE }] {
         let (mut a, mut b) = duplex(4_096);
@@ -50,7 +50,7 @@ async fn f13_whoever_is_in_no_cluster_may_ask_and_is_not_asked() {
 }
 
 #[tokio::test]
-async fn whoever_is_not_whom_its_certificate_shows_is_refused() {
+async fn a_peer_that_does_not_match_its_certificate_is_refused() {
     let (_, welcome) = meet(HERE, THERE, NodeId(2), Some(NodeId(9))).await;
     let wrong = Unwelcome::Identity { said: NodeId(1), is: NodeId(9) };
     assert_eq!(welcome.unwrap_err().to_string(), wrong.to_string());

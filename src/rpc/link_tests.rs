@@ -104,7 +104,7 @@ async fn it_connects_on_the_first_call_once_for_many() {
 }
 
 #[tokio::test]
-async fn those_who_compare_wait_for_each_other() {
+async fn repair_calls_beyond_the_limit_wait_for_their_turn() {
     let link = link(&Fake::new(Far::Answers));
     let compare = || link.call(Class::Repair, 1, Bytes::new(), Duration::from_secs(30));
     let calls = (0..3 * limits::CALLS_REPAIR_MAX).map(|_| compare());
@@ -122,7 +122,7 @@ async fn nobody_waits_long_for_a_far_end_that_refuses_and_it_is_found_when_it_mo
 }
 
 #[tokio::test]
-async fn who_was_started_again_is_found_at_once() {
+async fn a_restarted_peer_is_found_at_once() {
     found_at_once(at(7, 2)).await;
 }
 
@@ -154,7 +154,7 @@ async fn found_at_once(then: Whereabouts) {
 }
 
 #[tokio::test]
-async fn who_did_not_answer_is_not_up_while_it_is_tried_again() {
+async fn an_unresponsive_peer_stays_down_while_it_is_dialled_again() {
     let fake = Fake::new(Far::Refuses);
     let link = link(&fake);
     assert_eq!(call(&link, 60_000).await, Err(CallError::NotSent));

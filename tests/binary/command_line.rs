@@ -318,7 +318,7 @@ fn interrupt(child: &Child) {
 }
 
 #[tokio::test]
-async fn who_follows_gives_back_what_is_not_acknowledged() {
+async fn receive_with_follow_releases_unacknowledged_messages() {
     let alice = Person::arrive().await;
     alice.settle_in();
     alice.does("queue create orders");
@@ -353,7 +353,7 @@ async fn who_follows_gives_back_what_is_not_acknowledged() {
 }
 
 #[tokio::test]
-async fn who_reads_slowly_gets_each_message_once() {
+async fn a_slow_reader_gets_each_message_once() {
     let alice = Person::arrive().await;
     alice.settle_in();
     alice.does("queue create orders");

@@ -528,7 +528,7 @@ async fn what_is_acknowledged_with_the_last_words_is_acknowledged() {
 
 /// Otherwise the client would see a broken connection instead of the answer that it has to log in.
 #[tokio::test]
-async fn who_is_not_known_is_told_so_though_it_sends_much() {
+async fn an_unauthenticated_client_gets_its_401_despite_a_large_body() {
     let node = Node::start().await;
     let body = json!({ "messages": [{ "body": "x".repeat(1_000_000) }] }).to_string();
     for _ in 0..20 {

@@ -74,7 +74,7 @@ async fn all_wait(load: &Load, at: usize, queues: &[String]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_whichever_node_dies_whoever_waits_at_another_gets_the_next_message() {
+async fn g19_a_waiting_receive_gets_the_next_message_when_any_other_node_dies() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born().await;
     let load = Load::new(cluster.client(), cluster.urls()).await;

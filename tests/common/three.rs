@@ -911,7 +911,7 @@ impl Three {
             let context =
                 member.replica.cell(STREAM).await.unwrap().decide(|s| s.summary(0).context);
             let of = |origin| context.gaps(origin, u64::MAX).count();
-            intervals.push(context.origins().filter(|it| it.road.is_some()).map(of).sum());
+            intervals.push(context.origins().filter(|it| it.route.is_some()).map(of).sum());
         }
         intervals
     }
@@ -1001,7 +1001,7 @@ impl Three {
         cell.decide(|stream| {
             let mut told = stream.summary(0);
             let (node, boot) = (NodeId(of as u64), Boot(boot));
-            told.context.insert_range(Origin { road: None, node, boot }, 1, up_to);
+            told.context.insert_range(Origin { route: None, node, boot }, 1, up_to);
             stream.merge_settled(&told, 0);
         });
     }

@@ -217,7 +217,7 @@ fn g3_g4_of_a_batch_each_message_is_won_or_lost_by_itself() {
 }
 
 #[test]
-fn g3_who_takes_all_for_a_part_has_what_another_has() {
+fn g3_taking_a_partly_granted_batch_for_whole_allows_two_holders() {
     breaks("the same, a part taken for all", Batches::new(Without::Parts), ONE);
 }
 

@@ -207,6 +207,6 @@ fn f5_a_deletion_that_is_refused_takes_nothing_along() {
 }
 
 #[test]
-fn f5_who_counts_for_himself_takes_links_along() {
+fn f5_a_deletion_by_a_local_count_wrongly_removes_links() {
     breaks("the same, by each one's own count", Refusals { decides_first: false }, WHOLE);
 }

@@ -214,7 +214,7 @@ impl Model for Forgotten {
 const ONE: &str = "one of two makes the name";
 
 #[test]
-fn f28_of_two_who_take_a_forgotten_name_one_does() {
+fn f28_one_of_two_proposers_gets_a_forgotten_name() {
     holds("two nodes take a name that is being forgotten", Forgotten { keeps_ballots: true });
 }
 

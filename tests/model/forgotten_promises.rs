@@ -233,7 +233,7 @@ fn r8_what_it_hears_from_any_one_home_is_not_enough() {
 }
 
 #[test]
-fn r8_whoever_has_its_old_promise_must_have_given_up() {
+fn r8_healing_must_wait_for_proposers_that_hold_the_lost_promise() {
     let model = Promises { before: 0b1, ballot: 2, asks_enough: true, waits: false };
     breaks("the same, while somebody has its old promise", model, ONE);
 }

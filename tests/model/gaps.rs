@@ -49,7 +49,7 @@ fn copy(number: u8) -> Place {
 }
 
 fn copies() -> Origin {
-    Origin { road: Some((LINK, 1)), node: MINTER.0, boot: MINTER.1 }
+    Origin { route: Some((LINK, 1)), node: MINTER.0, boot: MINTER.1 }
 }
 
 impl Deed for Copying {

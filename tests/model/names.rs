@@ -224,7 +224,7 @@ impl Model for Names {
 const ONE: &str = "one record is decided per version";
 
 #[test]
-fn g9_of_two_who_make_a_name_one_does() {
+fn g9_one_of_two_proposers_creates_a_name() {
     holds("two nodes change a name", Names { draws: [2, 1], without: None });
 }
 

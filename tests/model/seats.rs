@@ -386,7 +386,7 @@ fn h59_without_a_copy_of_the_leases_two_have_it() {
 }
 
 #[test]
-fn f22_copied_from_who_still_votes_as_before_two_have_it() {
+fn f22_copying_from_a_replica_in_the_old_view_allows_two_holders() {
     breaks("the same, not waiting for the view", Handover::new(Without::Adoption), ONE);
 }
 

@@ -102,7 +102,7 @@ async fn done(start: JoinHandle<Result<Node, StartError>>) -> Result<Node, Start
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_three_nodes_are_born_and_each_starts_again_as_who_it_was() {
+async fn f13_three_nodes_form_a_cluster_and_keep_their_ids_across_restarts() {
     let places = Places::new();
     let nodes = places.born().await;
     let ids: Vec<_> = nodes.iter().map(Node::id).collect();
@@ -128,7 +128,7 @@ async fn f13_three_nodes_are_born_and_each_starts_again_as_who_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_before_its_birth_a_node_serves_nothing_and_says_whom_it_waits_for() {
+async fn f13_before_the_cluster_forms_a_node_serves_nothing_and_names_missing_founders() {
     let places = Places::new();
     let (one, two) = (places.start(0), places.start(1));
     let third = places.peers[2].to_string();
@@ -215,7 +215,7 @@ async fn f13_a_member_starts_again_with_all_seeds_some_itself_or_none() {
 
 /// A node that was started before its cluster was formed, alone or with others, gets ready all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_whoever_was_started_before_the_birth_is_born_when_started_again() {
+async fn f13_a_node_started_before_the_cluster_formed_gets_ready_after_a_restart() {
     for early in [&[0][..], &[2, 1], &[0, 1, 2]] {
         let mut places = Places::new();
         for at in early {

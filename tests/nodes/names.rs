@@ -153,7 +153,7 @@ async fn f24_a_wall_clock_that_is_days_off_ends_no_session_and_stops_no_send() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g9_of_many_who_make_one_name_at_once_one_does() {
+async fn g9_one_of_many_concurrent_creations_of_a_name_succeeds() {
     let cluster = Cluster::start().await;
     // The first user administers the cluster, and may do what owners may.
     cluster.register(0, "root").await;
@@ -213,7 +213,7 @@ async fn g9_many_users_of_one_name_are_one_and_one_becomes_administrator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g11_who_logged_out_or_lost_a_grant_is_refused_everywhere() {
+async fn g11_an_ended_session_or_revoked_grant_is_refused_on_every_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(1, "eva").await;
@@ -265,7 +265,7 @@ async fn f3_a_revocation_waits_for_a_member_that_is_away() {
 
 /// [F3] A request that finds the right revoked already waits as long: the first one may still be waiting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f3_who_finds_it_revoked_waits_as_long() {
+async fn f3_a_repeated_revocation_waits_as_long_as_the_first() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     cluster.register(0, "eva").await;
@@ -484,7 +484,7 @@ async fn r41_a_node_that_was_away_refuses_by_nothing_that_is_past() {
 
 /// [R40] A user that a node has not heard of yet is not gone: what this user made stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r40_a_node_that_was_away_ends_nothing_of_whom_it_has_not_heard_of() {
+async fn r40_a_returning_node_keeps_the_objects_of_users_it_does_not_know_yet() {
     // A node hears of names in the order of their hashes: of the topic and what reads it first, then of
     // the queue that is gone, which wakes its worker, and last of the user.
     let (topic, gone, eva) = ("news8", "old", "eva211");
@@ -558,7 +558,7 @@ async fn f5_a_node_that_was_away_completes_no_deletion_that_was_taken_back() {
 /// [R41] A node that was away knows of no administrator at first. A user who registers there must not be
 /// taken for the first user of the cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_who_registers_at_a_node_that_was_away_is_not_crowned() {
+async fn r41_registering_at_a_returning_node_makes_no_first_administrator() {
     // A node hears of names in the order of their hashes: of this one last.
     let root = "root786";
     let mut cluster = Cluster::start().await;
@@ -612,7 +612,7 @@ async fn g12_a_name_made_anew_starts_empty_through_every_node() {
 /// [R36] [H42] There is one set of readers per version, through whatever node a client subscribes: a
 /// publish that begins after the answer to a subscribe sees the subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r36_whoever_subscribes_through_any_node_is_among_the_readers() {
+async fn r36_a_subscription_made_through_any_node_is_among_the_readers() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.token(0, "ana").await;
@@ -714,7 +714,7 @@ async fn g9_names_survive_the_loss_of_power_of_all() {
 
 /// A node's statistics include the messages that it missed, and say which member is gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_every_node_tells_what_the_majority_has_and_who_is_gone() {
+async fn g19_every_node_reports_the_counts_of_the_majority_and_absent_members() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "alice").await;
     let token = cluster.token(0, "alice").await;

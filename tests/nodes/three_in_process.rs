@@ -337,7 +337,7 @@ async fn r25_a_grant_of_a_minority_is_withdrawn_when_the_client_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f5_whoever_counts_no_message_stores_none_later() {
+async fn f5_a_replica_that_counted_no_message_stores_none_later() {
     let three = Three::start().await;
     let send = || keyed("k", "one");
     // The send reaches one replica alone.
@@ -353,7 +353,7 @@ async fn f5_whoever_counts_no_message_stores_none_later() {
 
 /// Otherwise the deletion of a queue that was just emptied would be refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f5_who_counts_hears_first_how_messages_have_ended() {
+async fn f5_a_replica_learns_of_settlements_before_it_counts_messages() {
     let three = Three::start().await;
     three.send("one", true).await;
     let got = three.receive(1, LEASE_MS).await.unwrap();
@@ -421,7 +421,7 @@ async fn r13_a_hole_asks_for_its_payload_and_is_never_taken_for_settled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r20_a_lease_that_ran_out_on_its_way_to_the_door_is_nobodys() {
+async fn r20_a_lease_that_expires_on_its_way_to_the_entry_node_is_not_handed_out() {
     let five = Three::of(5).await;
     let (replicas, others) = five.sides();
     let (dispatcher, door) = (replicas[0], others[0]);
@@ -436,7 +436,7 @@ async fn r20_a_lease_that_ran_out_on_its_way_to_the_door_is_nobodys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_who_answers_in_the_place_of_a_member_has_no_vote() {
+async fn r1_a_node_answering_in_place_of_a_member_has_no_vote() {
     let three = Three::start().await;
     three.replace(1);
     three.kill(2);
@@ -491,7 +491,7 @@ async fn f1_a_key_is_forgotten_only_when_no_replica_has_its_message_open() {
 
 /// Otherwise the message would count as ready, and no client would get it until the node starts again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r25_what_is_found_for_somebody_who_is_gone_stays_for_the_next() {
+async fn r25_a_message_picked_for_a_cancelled_receive_stays_for_the_next() {
     let three = Three::start().await;
     let dispatcher = three.sides().0[0];
     three.send("one", true).await;
@@ -501,7 +501,7 @@ async fn r25_what_is_found_for_somebody_who_is_gone_stays_for_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r25_leases_whose_answer_never_reached_the_door_are_withdrawn() {
+async fn r25_leases_are_withdrawn_if_the_answer_never_reaches_the_entry_node() {
     let five = Three::of(5).await;
     let (replicas, others) = five.sides();
     let (dispatcher, door) = (replicas[0], others[0]);

@@ -17,7 +17,7 @@ use poem::{Request, RequestBody};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-type Answer = Result<Said, Refused>;
+type RouteResult = Result<Said, Refused>;
 
 /// Names on a page of the broker
 const PAGE: i32 = 500;
@@ -26,7 +26,12 @@ const PAGE: i32 = 500;
 ///
 /// # Errors
 /// [`Refused`], which is an answer too.
-pub async fn answer(row: &Row, request: &Request, body: &mut RequestBody, here: &Here) -> Answer {
+pub async fn answer(
+    row: &Row,
+    request: &Request,
+    body: &mut RequestBody,
+    here: &Here,
+) -> RouteResult {
     let MomRoute::Of(route) = row.route else {
         let given = parameters::read(row, request, body, here).await?;
         return match row.route {
@@ -57,7 +62,7 @@ impl Begun {
     }
 }
 
-async fn register(request: &Request, given: &Given, here: &Here) -> Answer {
+async fn register(request: &Request, given: &Given, here: &Here) -> RouteResult {
     // Where registration is closed, the caller has to be an administrator. Elsewhere credentials that are
     // no longer good are no reason to refuse.
     let by = session::caller(request, here).await.ok().flatten();
@@ -85,7 +90,7 @@ async fn log_in(given: &Given, here: &Here) -> Result<Begun, Refused> {
     Ok(Begun { user, token })
 }
 
-async fn log_out(request: &Request, here: &Here) -> Answer {
+async fn log_out(request: &Request, here: &Here) -> RouteResult {
     let caller = match session::caller(request, here).await {
         Ok(caller) => caller,
         // A session that is over is logged out.
@@ -111,7 +116,7 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    async fn run(mut self, route: UserRoute) -> Answer {
+    async fn run(mut self, route: UserRoute) -> RouteResult {
         match route {
             UserRoute::CreateQueue => self.create_queue().await,
             UserRoute::CreateTopic => self.create_topic().await,
@@ -139,7 +144,7 @@ impl Call<'_> {
         self.given.text("nameExchange")
     }
 
-    async fn create_queue(&self) -> Answer {
+    async fn create_queue(&self) -> RouteResult {
         let name = self.queue();
         let put =
             Box::pin(self.broker.objects.put_queue(self.by, name, QueueChange::default())).await;
@@ -148,7 +153,7 @@ impl Call<'_> {
         Ok(Said::new(format!("La cola {name} está lista.")))
     }
 
-    async fn create_topic(&self) -> Answer {
+    async fn create_topic(&self) -> RouteResult {
         let name = self.topic();
         let put =
             Box::pin(self.broker.objects.put_topic(self.by, name, TopicChange::default())).await;
@@ -167,7 +172,7 @@ impl Call<'_> {
         }
     }
 
-    async fn subscribe(&self) -> Answer {
+    async fn subscribe(&self) -> RouteResult {
         let topic = self.topic();
         self.broker
             .objects
@@ -179,7 +184,7 @@ impl Call<'_> {
         Ok(Said::new(format!("La cola {} recibe lo que se publica en {topic}.", queue.name)))
     }
 
-    async fn bind(&self) -> Answer {
+    async fn bind(&self) -> RouteResult {
         let queue = bindings::own_queue(self.broker, self.by, self.queue()).await?;
         let topic = bindings::open_exchange(self.broker, self.by, self.exchange()).await?;
         bindings::associate(self.broker, self.by, &topic, &queue).await?;
@@ -187,13 +192,13 @@ impl Call<'_> {
         Ok(Said::new(format!("La cola {} está vinculada a {exchange}.", queue.name)))
     }
 
-    async fn publish(&mut self) -> Answer {
+    async fn publish(&mut self) -> RouteResult {
         let message = self.given.take("message");
         let sent = self.publish_on(self.topic(), message, false).await;
         sent.map_err(|refusal| self.no_topic(refusal))?
     }
 
-    async fn send(&mut self) -> Answer {
+    async fn send(&mut self) -> RouteResult {
         let message = self.given.take("message");
         let sent = self.publish_on(&topic_of(self.exchange()), message, true).await;
         sent.map_err(|refusal| match refusal {
@@ -210,7 +215,7 @@ impl Call<'_> {
         topic: &str,
         message: String,
         require_route: bool,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<RouteResult, Refusal> {
         let message = OutgoingMessage::of(Body::Text(message));
         let (by, all) = (self.by, Durability::Quorum);
         let published =
@@ -231,7 +236,7 @@ impl Call<'_> {
         })
     }
 
-    async fn queues(&self) -> Answer {
+    async fn queues(&self) -> RouteResult {
         let (mut lines, mut queues, mut cursor) = (Vec::new(), Vec::new(), None);
         loop {
             let (by, me) = (self.by, Some(self.by.name.as_str()));
@@ -261,7 +266,7 @@ impl Call<'_> {
         }
     }
 
-    async fn topics(&self) -> Answer {
+    async fn topics(&self) -> RouteResult {
         let (mut lines, mut topics, mut cursor) = (Vec::new(), Vec::new(), None);
         loop {
             let (by, me) = (self.by, Some(self.by.name.as_str()));
@@ -300,7 +305,7 @@ impl Call<'_> {
         }
     }
 
-    async fn consume(&self) -> Answer {
+    async fn consume(&self) -> RouteResult {
         let request = broker::ReceiveRequest {
             max_messages: 1,
             wait_seconds: 0,
@@ -324,7 +329,7 @@ impl Call<'_> {
         Ok(said.with("empty", false))
     }
 
-    async fn delete_queue(&self) -> Answer {
+    async fn delete_queue(&self) -> RouteResult {
         let name = self.queue();
         let refused = |refusal| not_yours("la cola", name, refusal);
         let queue = self.broker.objects.get_queue(self.by, name).await.map_err(refused)?;
@@ -339,7 +344,7 @@ impl Call<'_> {
         }
     }
 
-    async fn delete_topic(&self) -> Answer {
+    async fn delete_topic(&self) -> RouteResult {
         let name = self.topic();
         let deleted = Box::pin(self.broker.objects.delete_topic(self.by, name, false, None)).await;
         deleted.map_err(|refusal| not_yours("el tópico", name, refusal))?;

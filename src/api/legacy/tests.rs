@@ -261,7 +261,7 @@ fn the_document_has_every_route_once() {
 }
 
 #[tokio::test]
-async fn who_asks_for_the_head_of_a_message_takes_none() {
+async fn a_head_request_consumes_no_message() {
     let alice = Client::stranger().user("alice").await;
     assert_eq!(alice.post("/createQueue?nameQueue=orders").await.0, 200);
     assert_eq!(alice.post("/vinculateQueue?nameExchange=sales&nameQueue=orders").await.0, 200);

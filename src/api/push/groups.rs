@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_group_in_common_waits_and_nobody_else() {
+    fn only_sends_that_share_a_group_wait_for_each_other() {
         let mut groups = Groups::default();
         let first = groups.turn(&send(&["a", "b", "a"])).come().now_or_never().unwrap();
         let mut second = Box::pin(groups.turn(&send(&["b", "c"])).come());

@@ -1,7 +1,7 @@
 //! API keys: make, list, delete.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
 use crate::api::dto::scalars::Secret;
 use crate::api::params::{ApiKeySegment, Cursor, Limit, Path, Query};
@@ -20,14 +20,14 @@ impl ApiKeys {
         &self,
         auth: Auth,
         body: Body<ApiKeyRequest>,
-    ) -> Result<Answer<ApiKeyCreated>, Problem> {
+    ) -> Result<JsonResponse<ApiKeyCreated>, Problem> {
         let ApiKeyRequest { name, expires_at, scopes } = body.0;
         let expires_ms = expires_at.map(|time| time.0);
         let scopes = scopes.map(|scopes| scopes.into_iter().map(Right::from).collect());
         let broker = &auth.app.broker;
         let (secret, key) =
             broker.access.create_api_key(&auth.caller, &name, expires_ms, scopes).await?;
-        Ok(Answer::created(ApiKeyCreated::new(Secret::new(secret.as_str()), key)))
+        Ok(JsonResponse::created(ApiKeyCreated::new(Secret::new(secret.as_str()), key)))
     }
 
     /// List your API keys
@@ -39,10 +39,10 @@ impl ApiKeys {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<ApiKeyPage>, Problem> {
+    ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
         let broker = &auth.app.broker;
         let page = broker.access.list_api_keys(&auth.caller, cursor.text(), limit.get()).await?;
-        Ok(Answer::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
+        Ok(JsonResponse::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
     }
 
     /// Delete an API key

@@ -1,7 +1,7 @@
 //! Messages by hand: look at one, delete it, redrive. What shares its path with sends is there.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::browse::{BrowsedMessage, RedriveRequest, RedriveResult};
 use crate::api::params::{MessageSegment, Path, QueueSegment};
 use crate::api::problem::Problem;
@@ -27,10 +27,10 @@ impl Browsing {
         queue: Path<QueueSegment>,
         /// The message's id: paste yours.
         message_id: Path<MessageSegment>,
-    ) -> Result<Answer<BrowsedMessage>, Problem> {
+    ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(Answer::ok(BrowsedMessage::new(message, true)))
+        Ok(JsonResponse::ok(BrowsedMessage::new(message, true)))
     }
 
     /// Take one message out
@@ -60,9 +60,9 @@ impl Browsing {
         /// The queue's name.
         queue: Path<QueueSegment>,
         body: Body<RedriveRequest>,
-    ) -> Result<Answer<RedriveResult>, Problem> {
+    ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let max = body.0.max_messages.unwrap_or(limits::REDRIVE_BATCH_DEFAULT);
-        Ok(Answer::ok(broker.messages.redrive(&auth.caller, source, max).await?.into()))
+        Ok(JsonResponse::ok(broker.messages.redrive(&auth.caller, source, max).await?.into()))
     }
 }

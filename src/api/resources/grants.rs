@@ -1,7 +1,7 @@
 //! Grants: who else may do what with a queue.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::grants::{GrantPage, GrantRequest, GrantView};
 use crate::api::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
 use crate::api::problem::Problem;
@@ -24,11 +24,11 @@ impl Grants {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<GrantPage>, Problem> {
+    ) -> Result<JsonResponse<GrantPage>, Problem> {
         let (broker, name) = (&auth.app.broker, &queue.0.0);
         let page =
             broker.objects.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
-        Ok(Answer::ok(GrantPage::from_page(page, GrantView::from)))
+        Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
     }
 
     /// Grant rights on a queue
@@ -45,11 +45,11 @@ impl Grants {
         /// The user's name, or `*` for every user.
         username: Path<GranteeSegment>,
         body: Body<GrantRequest>,
-    ) -> Result<Answer<GrantView>, Problem> {
+    ) -> Result<JsonResponse<GrantView>, Problem> {
         let rights = body.0.rights.into_iter().map(Right::from);
         let (broker, by) = (&auth.app.broker, &auth.caller);
         let grant = broker.objects.put_grant(by, &queue.0.0, &username.0.0, rights).await?;
-        Ok(Answer::ok(grant.into()))
+        Ok(JsonResponse::ok(grant.into()))
     }
 
     /// Take rights on a queue back

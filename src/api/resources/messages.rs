@@ -1,7 +1,7 @@
 //! Messages: send, receive, and what shares their paths.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body};
+use crate::api::body::{Body, JsonResponse};
 use crate::api::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult,
 };
@@ -36,7 +36,7 @@ impl Messages {
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: Body<SendRequest>,
-    ) -> Result<Answer<SendResponse>, Problem> {
+    ) -> Result<JsonResponse<SendResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = body.0.messages.into_iter().map(Into::into).collect();
         let (broker, by) = (&auth.app.broker, &auth.caller);
@@ -44,7 +44,7 @@ impl Messages {
             Box::pin(broker.messages.send(by, &queue.0.0, messages, durability, key.0.as_deref()))
                 .await?,
         )
-        .map(Answer::created)
+        .map(JsonResponse::created)
     }
 
     /// Look at messages
@@ -62,14 +62,14 @@ impl Messages {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<MessagePage>, Problem> {
+    ) -> Result<JsonResponse<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let state = state.0.map(Into::into);
         let browsing =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
         let with_body = include.0 == Some(MessageInclude::Body);
         let item = |message| BrowsedMessage::new(message, with_body);
-        Ok(Answer::ok(MessagePage::from_page(browsing.await?, item)))
+        Ok(JsonResponse::ok(MessagePage::from_page(browsing.await?, item)))
     }
 
     /// Purge a queue
@@ -79,10 +79,10 @@ impl Messages {
         auth: Auth,
         /// The queue's name.
         queue: Path<QueueSegment>,
-    ) -> Result<Answer<PurgeResult>, Problem> {
+    ) -> Result<JsonResponse<PurgeResult>, Problem> {
         let purging = auth.app.broker.messages.purge(&auth.caller, Source::Queue(&queue.0.0));
         let purged_count = purging.await?;
-        Ok(Answer::ok(PurgeResult { purged_count, approximate: false }))
+        Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
     }
 
     /// Receive messages
@@ -97,7 +97,7 @@ impl Messages {
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: Body<ReceiveRequest>,
-    ) -> Result<Answer<ReceiveResponse>, Problem> {
+    ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
         receive_from(&auth, Source::Queue(&queue.0.0), body.0, key.0).await
     }
 }
@@ -108,7 +108,7 @@ pub(super) async fn receive_from(
     source: Source<'_>,
     body: ReceiveRequest,
     key: Option<String>,
-) -> Result<Answer<ReceiveResponse>, Problem> {
+) -> Result<JsonResponse<ReceiveResponse>, Problem> {
     let request = broker::ReceiveRequest { key, ..body.into() };
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     // The wait asked for is not the operation's.
@@ -121,7 +121,7 @@ pub(super) async fn receive_from(
     let broker = &auth.app.broker;
     let messages = broker.messages.receive(&auth.caller, source, request, idle).await?;
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
-    Ok(Answer::ok(ReceiveResponse { messages }))
+    Ok(JsonResponse::ok(ReceiveResponse { messages }))
 }
 
 /// A batch of which something is stored is a success that tells of each message. One of which

@@ -1,7 +1,7 @@
 //! The node's state, for those who run it.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Exposition};
+use crate::api::body::{Body, Exposition, JsonResponse};
 use crate::api::context::Here;
 use crate::api::dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
 use crate::api::dto::operations::{ClusterView, Liveness, Readiness, WorkerPage, WorkerView};
@@ -15,14 +15,14 @@ pub struct Operations;
 impl Operations {
     /// The cluster's nodes, and what is wrong with them
     #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
-    async fn cluster(&self, auth: Auth) -> Answer<ClusterView> {
-        Answer::ok(auth.app.broker.cluster.state().await.into())
+    async fn cluster(&self, auth: Auth) -> JsonResponse<ClusterView> {
+        JsonResponse::ok(auth.app.broker.cluster.state().await.into())
     }
 
     /// Which nodes are members
     #[oai(path = "/v1/cluster/layout", method = "get", operation_id = "get_layout")]
-    async fn layout(&self, auth: Auth) -> Result<Answer<LayoutView>, Problem> {
-        Ok(Answer::ok(auth.app.broker.cluster.layout(&auth.caller).await?.into()))
+    async fn layout(&self, auth: Auth) -> Result<JsonResponse<LayoutView>, Problem> {
+        Ok(JsonResponse::ok(auth.app.broker.cluster.layout(&auth.caller).await?.into()))
     }
 
     /// Change which nodes are members
@@ -31,34 +31,34 @@ impl Operations {
         &self,
         auth: Auth,
         body: Body<LayoutChangeRequest>,
-    ) -> Result<Answer<LayoutChange>, Problem> {
+    ) -> Result<JsonResponse<LayoutChange>, Problem> {
         let ordered = body.0.order();
         let change = auth.app.broker.cluster.change_layout(&auth.caller, ordered).await?.into();
-        Ok(if ordered.is_dry { Answer::ok(change) } else { Answer::accepted(change) })
+        Ok(if ordered.is_dry { JsonResponse::ok(change) } else { JsonResponse::accepted(change) })
     }
 
     /// What the node does by itself, and how that goes
     #[oai(path = "/v1/cluster/workers", method = "get", operation_id = "list_workers")]
-    async fn workers(&self, auth: Auth) -> Result<Answer<WorkerPage>, Problem> {
+    async fn workers(&self, auth: Auth) -> Result<JsonResponse<WorkerPage>, Problem> {
         let page = auth.app.broker.cluster.list_workers(&auth.caller).await?;
-        Ok(Answer::ok(WorkerPage::from_page(page, WorkerView::from)))
+        Ok(JsonResponse::ok(WorkerPage::from_page(page, WorkerView::from)))
     }
 
     /// Whether the node runs
     #[oai(path = "/livez", method = "get", operation_id = "get_liveness")]
-    async fn liveness(&self) -> Answer<Liveness> {
-        Answer::ok(Liveness { status: "live".to_owned() })
+    async fn liveness(&self) -> JsonResponse<Liveness> {
+        JsonResponse::ok(Liveness { status: "live".to_owned() })
     }
 
     /// Whether the node takes requests
     #[oai(path = "/readyz", method = "get", operation_id = "get_readiness")]
-    async fn readiness(&self, here: Here) -> Result<Answer<Readiness>, Problem> {
+    async fn readiness(&self, here: Here) -> Result<JsonResponse<Readiness>, Problem> {
         if let Some(problem) = here.app.ready.borrow().problem() {
             return Err(problem);
         }
         let problems =
             Some(here.app.broker.cluster.own_problems()).filter(|problems| !problems.is_empty());
-        Ok(Answer::ok(Readiness { ready: true, problems }))
+        Ok(JsonResponse::ok(Readiness { ready: true, problems }))
     }
 
     /// Numbers about the node, in Prometheus' text format

@@ -1,7 +1,7 @@
 //! Queues: declare, look up, change, delete.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::queues::{DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView};
 use crate::api::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
 use crate::api::problem::Problem;
@@ -22,11 +22,11 @@ impl Queues {
         /// The queue's name.
         queue: Path<QueueSegment>,
         body: Body<QueueConfig>,
-    ) -> Result<Answer<QueueView>, Problem> {
+    ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.into()).await?;
-        Ok(view(if created { Answer::created } else { Answer::ok }, &auth, entry))
+        Ok(view(if created { JsonResponse::created } else { JsonResponse::ok }, &auth, entry))
     }
 
     /// List queues
@@ -44,7 +44,7 @@ impl Queues {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<QueuePage>, Problem> {
+    ) -> Result<JsonResponse<QueuePage>, Problem> {
         let owner = match owner.text() {
             Some("me") => Some(auth.caller.name.as_str()),
             other => other,
@@ -65,7 +65,7 @@ impl Queues {
             stats: stats.next().flatten().map(Into::into),
             ..QueueView::new(broker, by, entry)
         };
-        Ok(Answer::ok(QueuePage::from_page(page, item)))
+        Ok(JsonResponse::ok(QueuePage::from_page(page, item)))
     }
 
     /// Look at a queue
@@ -75,13 +75,13 @@ impl Queues {
         auth: Auth,
         /// The queue's name.
         queue: Path<QueueSegment>,
-    ) -> Result<Answer<QueueView>, Problem> {
+    ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
         let stats = Some(broker.messages.queue_stats(&entry).await?.into());
         let view = QueueView { stats, ..QueueView::new(broker, &auth.caller, entry) };
         let etag = view.etag.clone();
-        Ok(Answer::ok(view).etag(&etag))
+        Ok(JsonResponse::ok(view).etag(&etag))
     }
 
     /// Change a queue
@@ -95,12 +95,12 @@ impl Queues {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: Body<QueueConfig>,
-    ) -> Result<Answer<QueueView>, Problem> {
+    ) -> Result<JsonResponse<QueueView>, Problem> {
         let (broker, name) = (&auth.app.broker, &queue.0.0);
         let change = body.0.into();
         let entry =
             broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
-        Ok(view(Answer::ok, &auth, entry))
+        Ok(view(JsonResponse::ok, &auth, entry))
     }
 
     /// Delete a queue
@@ -131,10 +131,10 @@ impl Queues {
 
 /// A queue as an answer with its etag.
 fn view(
-    answer: fn(QueueView) -> Answer<QueueView>,
+    answer: fn(QueueView) -> JsonResponse<QueueView>,
     auth: &Auth,
     entry: Entry<Queue>,
-) -> Answer<QueueView> {
+) -> JsonResponse<QueueView> {
     let view = QueueView::new(&auth.app.broker, &auth.caller, entry);
     let etag = view.etag.clone();
     answer(view).etag(&etag)

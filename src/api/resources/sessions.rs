@@ -1,7 +1,7 @@
 //! Sessions: log in, list, log out.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::context::Here;
 use crate::api::dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
 use crate::api::params::{Cursor, Limit, Path, Query, SessionSegment};
@@ -20,14 +20,14 @@ impl Sessions {
         &self,
         here: Here,
         body: Body<SessionRequest>,
-    ) -> Result<Answer<SessionCreated>, Problem> {
+    ) -> Result<JsonResponse<SessionCreated>, Problem> {
         let (request, broker) = (body.0, &here.app.broker);
         let terms =
             SessionTerms { ttl_seconds: request.ttl(), bound: request.bind_ip.unwrap_or(false) };
         let (name, password) = (&request.username, request.password.as_str());
         let session = broker.access.log_in(name, password, terms, here.origin()).await?;
         let _ = here.user.set(session.user_name.clone());
-        Ok(Answer::created(session.into()))
+        Ok(JsonResponse::created(session.into()))
     }
 
     /// List your sessions
@@ -39,14 +39,16 @@ impl Sessions {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<SessionPage>, Problem> {
+    ) -> Result<JsonResponse<SessionPage>, Problem> {
         let current = match &auth.caller.credential {
             Credential::Session { id, .. } => Some(*id),
             _ => None,
         };
         let broker = &auth.app.broker;
         let page = broker.access.list_sessions(&auth.caller, cursor.text(), limit.get()).await?;
-        Ok(Answer::ok(SessionPage::from_page(page, |session| SessionView::new(session, current))))
+        Ok(JsonResponse::ok(SessionPage::from_page(page, |session| {
+            SessionView::new(session, current)
+        })))
     }
 
     /// Log out

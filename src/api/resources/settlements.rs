@@ -2,7 +2,7 @@
 
 use super::messages::all_failed;
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::codes;
 use crate::api::dto::settlements::{
     LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
@@ -48,7 +48,7 @@ impl Settlements {
         /// The receipt that `receive_messages` gave: paste yours.
         receipt: Path<ReceiptSegment>,
         body: Body<LeaseExtension>,
-    ) -> Result<Answer<LeaseView>, Problem> {
+    ) -> Result<JsonResponse<LeaseView>, Problem> {
         extend_one(&auth, Source::Queue(&queue.0.0), receipt.0.0, &body.0).await
     }
 
@@ -82,7 +82,7 @@ impl Settlements {
         /// The queue's name.
         queue: Path<QueueSegment>,
         body: Body<SettlementRequest>,
-    ) -> Result<Answer<SettlementResponse>, Problem> {
+    ) -> Result<JsonResponse<SettlementResponse>, Problem> {
         settle_all(&auth, Source::Queue(&queue.0.0), body.0).await
     }
 }
@@ -105,7 +105,7 @@ pub(super) async fn settle_all(
     auth: &Auth,
     source: Source<'_>,
     body: SettlementRequest,
-) -> Result<Answer<SettlementResponse>, Problem> {
+) -> Result<JsonResponse<SettlementResponse>, Problem> {
     let (places, settlements) = body.split();
     let names: Vec<_> = places.iter().map(|p| (p.action.word(), p.index)).collect();
     let settling = auth.app.broker.messages.settle(&auth.caller, source, settlements);
@@ -123,7 +123,7 @@ pub(super) async fn settle_all(
     let failed = judged.iter().filter(|(_, problem)| problem.is_some()).count();
     let results = judged.into_iter().map(|(result, _)| result).collect();
     let failed_count = i32::try_from(failed).unwrap_or(i32::MAX);
-    Ok(Answer::ok(SettlementResponse { results, failed_count }))
+    Ok(JsonResponse::ok(SettlementResponse { results, failed_count }))
 }
 
 /// Extends one lease.
@@ -132,12 +132,12 @@ pub(super) async fn extend_one(
     source: Source<'_>,
     receipt: String,
     body: &LeaseExtension,
-) -> Result<Answer<LeaseView>, Problem> {
+) -> Result<JsonResponse<LeaseView>, Problem> {
     let action = Action::Extend { lease_seconds: body.lease_seconds };
     let settlement = Settlement::new(receipt.clone(), action);
     let lease = settle_one(&auth.app.broker, &auth.caller, source, settlement).await?;
     let lease = lease.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
-    Ok(Answer::ok(LeaseView::new(receipt, &lease)))
+    Ok(JsonResponse::ok(LeaseView::new(receipt, &lease)))
 }
 
 /// Settles one lease.

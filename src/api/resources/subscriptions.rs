@@ -1,7 +1,7 @@
 //! Subscriptions: declare, look up, change, delete.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::subscriptions::{SubscriptionConfig, SubscriptionPage, SubscriptionView};
 use crate::api::params::{Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment};
 use crate::api::problem::Problem;
@@ -28,12 +28,17 @@ impl Subscriptions {
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
         body: Body<SubscriptionConfig>,
-    ) -> Result<Answer<SubscriptionView>, Problem> {
+    ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let (topic, name, given) = (&topic.0.0, &subscription.0.0, body.0.into());
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_subscription(&auth.caller, topic, name, &given).await?;
-        Ok(view(if created { Answer::created } else { Answer::ok }, &auth, topic, entry))
+        Ok(view(
+            if created { JsonResponse::created } else { JsonResponse::ok },
+            &auth,
+            topic,
+            entry,
+        ))
     }
 
     /// List a topic's subscriptions
@@ -51,12 +56,12 @@ impl Subscriptions {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<SubscriptionPage>, Problem> {
+    ) -> Result<JsonResponse<SubscriptionPage>, Problem> {
         let (broker, topic) = (&auth.app.broker, &topic.0.0);
         let by = &auth.caller;
         let page = broker.objects.list_subscriptions(by, topic, cursor.text(), limit.get()).await?;
         let item = |entry| SubscriptionView::new(broker, topic, entry);
-        Ok(Answer::ok(SubscriptionPage::from_page(page, item)))
+        Ok(JsonResponse::ok(SubscriptionPage::from_page(page, item)))
     }
 
     /// Look at a subscription
@@ -72,14 +77,14 @@ impl Subscriptions {
         topic: Path<TopicSegment>,
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
-    ) -> Result<Answer<SubscriptionView>, Problem> {
+    ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let (topic, name) = (&topic.0.0, &subscription.0.0);
         let broker = &auth.app.broker;
         let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
         let stats = Some(broker.messages.subscription_stats(&entry).await?.into());
         let view = SubscriptionView { stats, ..SubscriptionView::new(broker, topic, entry) };
         let etag = view.etag.clone();
-        Ok(Answer::ok(view).etag(&etag))
+        Ok(JsonResponse::ok(view).etag(&etag))
     }
 
     /// Change a subscription
@@ -99,12 +104,12 @@ impl Subscriptions {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: Body<SubscriptionConfig>,
-    ) -> Result<Answer<SubscriptionView>, Problem> {
+    ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let (topic, name, change) = (&topic.0.0, &subscription.0.0, body.0.into());
         let (broker, by) = (&auth.app.broker, &auth.caller);
         let entry =
             broker.objects.update_subscription(by, topic, name, &change, if_match.etag()).await?;
-        Ok(view(Answer::ok, &auth, topic, entry))
+        Ok(view(JsonResponse::ok, &auth, topic, entry))
     }
 
     /// Delete a subscription
@@ -133,11 +138,11 @@ impl Subscriptions {
 
 /// A subscription as an answer with its etag.
 fn view(
-    answer: fn(SubscriptionView) -> Answer<SubscriptionView>,
+    answer: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
     auth: &Auth,
     topic: &str,
     entry: Entry<Subscription>,
-) -> Answer<SubscriptionView> {
+) -> JsonResponse<SubscriptionView> {
     let view = SubscriptionView::new(&auth.app.broker, topic, entry);
     let etag = view.etag.clone();
     answer(view).etag(&etag)

@@ -3,7 +3,7 @@
 use super::messages::{judge_batch, receive_from};
 use super::settlements::{extend_one, settle_all, settle_one};
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult,
 };
@@ -54,7 +54,7 @@ impl TopicMessages {
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: Body<SendRequest>,
-    ) -> Result<Answer<PublishResponse>, Problem> {
+    ) -> Result<JsonResponse<PublishResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = body.0.messages.into_iter().map(Into::into).collect();
         let (broker, by) = (&auth.app.broker, &auth.caller);
@@ -62,7 +62,7 @@ impl TopicMessages {
         let publish =
             Box::pin(broker.messages.publish(by, &topic.0.0, messages, durability, route, key))
                 .await?;
-        judge_published(publish).map(Answer::created)
+        judge_published(publish).map(JsonResponse::created)
     }
 
     /// Look at messages of a subscription
@@ -87,14 +87,14 @@ impl TopicMessages {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<MessagePage>, Problem> {
+    ) -> Result<JsonResponse<MessagePage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let state = state.0.map(Into::into);
         let browsing =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
         let with_body = include.0 == Some(MessageInclude::Body);
         let item = |message| BrowsedMessage::new(message, with_body);
-        Ok(Answer::ok(MessagePage::from_page(browsing.await?, item)))
+        Ok(JsonResponse::ok(MessagePage::from_page(browsing.await?, item)))
     }
 
     /// Purge a subscription
@@ -110,10 +110,10 @@ impl TopicMessages {
         topic: Path<TopicSegment>,
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
-    ) -> Result<Answer<PurgeResult>, Problem> {
+    ) -> Result<JsonResponse<PurgeResult>, Problem> {
         let purging = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
         let purged_count = purging.await?;
-        Ok(Answer::ok(PurgeResult { purged_count, approximate: false }))
+        Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
     }
 
     /// Look at one message of a subscription
@@ -131,10 +131,10 @@ impl TopicMessages {
         subscription: Path<SubscriptionSegment>,
         /// The message's id: paste yours.
         message_id: Path<MessageSegment>,
-    ) -> Result<Answer<BrowsedMessage>, Problem> {
+    ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(Answer::ok(BrowsedMessage::new(message, true)))
+        Ok(JsonResponse::ok(BrowsedMessage::new(message, true)))
     }
 
     /// Receive messages of a subscription
@@ -155,7 +155,7 @@ impl TopicMessages {
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: Body<ReceiveRequest>,
-    ) -> Result<Answer<ReceiveResponse>, Problem> {
+    ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
         receive_from(&auth, source(&topic, &subscription), body.0, key.0).await
     }
 
@@ -201,7 +201,7 @@ impl TopicMessages {
         /// The receipt that `receive_subscription_messages` gave: paste yours.
         receipt: Path<ReceiptSegment>,
         body: Body<LeaseExtension>,
-    ) -> Result<Answer<LeaseView>, Problem> {
+    ) -> Result<JsonResponse<LeaseView>, Problem> {
         extend_one(&auth, source(&topic, &subscription), receipt.0.0, &body.0).await
     }
 
@@ -243,7 +243,7 @@ impl TopicMessages {
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
         body: Body<SettlementRequest>,
-    ) -> Result<Answer<SettlementResponse>, Problem> {
+    ) -> Result<JsonResponse<SettlementResponse>, Problem> {
         settle_all(&auth, source(&topic, &subscription), body.0).await
     }
 }

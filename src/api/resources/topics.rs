@@ -1,7 +1,7 @@
 //! Topics: declare, look up, change, delete; and who else may use them.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::grants::{GrantPage, GrantRequest, GrantView};
 use crate::api::dto::topics::{TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicView};
 use crate::api::params::{
@@ -25,11 +25,11 @@ impl Topics {
         /// The topic's name.
         topic: Path<TopicSegment>,
         body: Body<TopicConfig>,
-    ) -> Result<Answer<TopicView>, Problem> {
+    ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.into()).await?;
-        Ok(view(if created { Answer::created } else { Answer::ok }, &auth, entry))
+        Ok(view(if created { JsonResponse::created } else { JsonResponse::ok }, &auth, entry))
     }
 
     /// List topics
@@ -47,7 +47,7 @@ impl Topics {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<TopicPage>, Problem> {
+    ) -> Result<JsonResponse<TopicPage>, Problem> {
         let owner = match owner.text() {
             Some("me") => Some(auth.caller.name.as_str()),
             other => other,
@@ -68,7 +68,7 @@ impl Topics {
             stats: stats.next().flatten().map(Into::into),
             ..TopicView::new(broker, by, entry)
         };
-        Ok(Answer::ok(TopicPage::from_page(page, item)))
+        Ok(JsonResponse::ok(TopicPage::from_page(page, item)))
     }
 
     /// Look at a topic
@@ -78,13 +78,13 @@ impl Topics {
         auth: Auth,
         /// The topic's name.
         topic: Path<TopicSegment>,
-    ) -> Result<Answer<TopicView>, Problem> {
+    ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_topic(&auth.caller, &topic.0.0).await?;
         let stats = Some(broker.messages.topic_stats(&entry).await?.into());
         let view = TopicView { stats, ..TopicView::new(broker, &auth.caller, entry) };
         let etag = view.etag.clone();
-        Ok(Answer::ok(view).etag(&etag))
+        Ok(JsonResponse::ok(view).etag(&etag))
     }
 
     /// Change a topic
@@ -98,12 +98,12 @@ impl Topics {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: Body<TopicConfig>,
-    ) -> Result<Answer<TopicView>, Problem> {
+    ) -> Result<JsonResponse<TopicView>, Problem> {
         let (broker, name) = (&auth.app.broker, &topic.0.0);
         let change = body.0.into();
         let entry =
             broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
-        Ok(view(Answer::ok, &auth, entry))
+        Ok(view(JsonResponse::ok, &auth, entry))
     }
 
     /// Delete a topic
@@ -142,13 +142,13 @@ impl Grants {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<GrantPage>, Problem> {
+    ) -> Result<JsonResponse<GrantPage>, Problem> {
         let (broker, name) = (&auth.app.broker, &topic.0.0);
         let page = broker
             .objects
             .list_topic_grants(&auth.caller, name, cursor.text(), limit.get())
             .await?;
-        Ok(Answer::ok(GrantPage::from_page(page, GrantView::from)))
+        Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
     }
 
     /// Grant rights on a topic
@@ -165,11 +165,11 @@ impl Grants {
         /// The user's name, or `*` for every user.
         username: Path<GranteeSegment>,
         body: Body<GrantRequest>,
-    ) -> Result<Answer<GrantView>, Problem> {
+    ) -> Result<JsonResponse<GrantView>, Problem> {
         let rights = body.0.rights.into_iter().map(Right::from);
         let (broker, by) = (&auth.app.broker, &auth.caller);
         let grant = broker.objects.put_topic_grant(by, &topic.0.0, &username.0.0, rights).await?;
-        Ok(Answer::ok(grant.into()))
+        Ok(JsonResponse::ok(grant.into()))
     }
 
     /// Take rights on a topic back
@@ -194,10 +194,10 @@ impl Grants {
 
 /// A topic as an answer with its etag.
 fn view(
-    answer: fn(TopicView) -> Answer<TopicView>,
+    answer: fn(TopicView) -> JsonResponse<TopicView>,
     auth: &Auth,
     entry: Entry<Topic>,
-) -> Answer<TopicView> {
+) -> JsonResponse<TopicView> {
     let view = TopicView::new(&auth.app.broker, &auth.caller, entry);
     let etag = view.etag.clone();
     answer(view).etag(&etag)

@@ -1,7 +1,7 @@
 //! Users: register, look up, change, delete.
 
 use crate::api::auth::{Auth, Visitor};
-use crate::api::body::{Answer, Body, Empty};
+use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::users::{Owned, Registration, UserPage, UserPatch, UserView};
 use crate::api::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
 use crate::api::problem::Problem;
@@ -20,12 +20,12 @@ impl Users {
         &self,
         visitor: Visitor,
         body: Body<Registration>,
-    ) -> Result<Answer<UserView>, Problem> {
+    ) -> Result<JsonResponse<UserView>, Problem> {
         let (broker, by) = (&visitor.app.broker, visitor.caller.as_ref());
         let Registration { username, password } = body.0;
         let user =
             broker.access.register(by, visitor.origin(), &username, password.as_str()).await?;
-        Ok(view(Answer::created, user))
+        Ok(view(JsonResponse::created, user))
     }
 
     /// List users
@@ -39,19 +39,19 @@ impl Users {
         limit: Query<Limit>,
         /// Where the page before ended: its `next_cursor`.
         cursor: Query<Cursor>,
-    ) -> Result<Answer<UserPage>, Problem> {
+    ) -> Result<JsonResponse<UserPage>, Problem> {
         let prefix = prefix.text().unwrap_or_default();
         let broker = &auth.app.broker;
         let page =
             broker.access.list_users(&auth.caller, prefix, cursor.text(), limit.get()).await?;
-        Ok(Answer::ok(UserPage::from_page(page, UserView::from)))
+        Ok(JsonResponse::ok(UserPage::from_page(page, UserView::from)))
     }
 
     /// Look at yourself
     #[oai(path = "/users/me", method = "get", operation_id = "get_current_user")]
-    async fn me(&self, auth: Auth) -> Result<Answer<UserView>, Problem> {
+    async fn me(&self, auth: Auth) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
-        Ok(view(Answer::ok, user))
+        Ok(view(JsonResponse::ok, user))
     }
 
     /// Look at a user
@@ -61,9 +61,9 @@ impl Users {
         auth: Auth,
         /// The user's name.
         username: Path<UserSegment>,
-    ) -> Result<Answer<UserView>, Problem> {
+    ) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
-        Ok(view(Answer::ok, user))
+        Ok(view(JsonResponse::ok, user))
     }
 
     /// Change a user
@@ -77,11 +77,11 @@ impl Users {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
         body: Body<UserPatch>,
-    ) -> Result<Answer<UserView>, Problem> {
+    ) -> Result<JsonResponse<UserView>, Problem> {
         let (broker, name) = (&auth.app.broker, &username.0.0);
         let (patch, etag) = (body.0.into(), if_match.etag());
         let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
-        Ok(view(Answer::ok, user))
+        Ok(view(JsonResponse::ok, user))
     }
 
     /// Delete a user
@@ -108,9 +108,9 @@ impl Users {
 
 /// A user as an answer with its etag.
 fn view(
-    answer: fn(UserView) -> Answer<UserView>,
+    answer: fn(UserView) -> JsonResponse<UserView>,
     user: broker::Entry<crate::protocol::record::User>,
-) -> Answer<UserView> {
+) -> JsonResponse<UserView> {
     let view = UserView::from(user);
     let etag = view.etag.clone();
     answer(view).etag(&etag)

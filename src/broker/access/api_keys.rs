@@ -5,7 +5,7 @@ use super::rights::right_words;
 use super::sessions::place;
 use crate::base::ids::ApiKeyId;
 use crate::base::limits::API_KEYS_PER_USER_MAX;
-use crate::broker::{Answer, Caller, Page, Refusal};
+use crate::broker::{BrokerResult, Caller, Page, Refusal};
 use crate::protocol::record::{ApiKey, Kind, Record, RecordKey, Right, Value};
 use crate::security::{Token, TokenKind};
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ impl Access {
         name: &str,
         expires_ms: Option<u64>,
         scopes: Option<BTreeSet<Right>>,
-    ) -> Answer<(Token, ApiKey)> {
+    ) -> BrokerResult<(Token, ApiKey)> {
         let now_ms = self.clock.wall_ms();
         check_name(name)?;
         if scopes.as_ref().is_some_and(BTreeSet::is_empty) {
@@ -78,7 +78,7 @@ impl Access {
         by: &Caller,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<ApiKey>> {
+    ) -> BrokerResult<Page<ApiKey>> {
         let now_ms = self.clock.wall_ms();
         let records = self.catalog.api_keys_of(by.user);
         let api_keys = records.iter().filter_map(|(_, record)| record.api_key());
@@ -91,7 +91,7 @@ impl Access {
     ///
     /// # Errors
     /// `ApiKeyNotFound` also for keys of other users; `Overloaded`, `NotEnoughReplicas`.
-    pub async fn delete_api_key(&self, by: &Caller, id: &str) -> Answer<()> {
+    pub async fn delete_api_key(&self, by: &Caller, id: &str) -> BrokerResult<()> {
         let id = ApiKeyId::parse(id).ok_or(Refusal::ApiKeyNotFound)?;
         let key = RecordKey::new(Kind::ApiKey, id.0);
         let record = self.records.find(&key, Refusal::ApiKeyNotFound).await?;
@@ -104,7 +104,7 @@ impl Access {
     }
 }
 
-fn check_name(name: &str) -> Answer<()> {
+fn check_name(name: &str) -> BrokerResult<()> {
     if !(1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
         let message = format!("a key's name has 1 to {NAME_CHARS_MAX} characters");
         return Err(Refusal::invalid("name", "length", message));

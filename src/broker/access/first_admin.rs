@@ -8,7 +8,7 @@ use crate::base::names::UserName;
 use crate::broker::access::absent::ABSENT_MS;
 use crate::broker::audit::{Act, OK};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Origin, Refusal};
+use crate::broker::{BrokerResult, Origin, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,7 +20,7 @@ impl Access {
     ///
     /// # Errors
     /// `Invalid` when name or password may not be, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn ensure_admin(&self, name: &str, password: &str) -> Answer<()> {
+    pub async fn ensure_admin(&self, name: &str, password: &str) -> BrokerResult<()> {
         let name = UserName::parse(name)
             .map_err(|e| Refusal::invalid("username", "name", e.to_string()))?;
         if self.catalog.user(&name).is_none() {
@@ -53,7 +53,7 @@ impl Access {
     ///
     /// A node that has just joined, or was away, may not know of the administrators yet. So it chooses only
     /// once it is up to date, and replaces an earlier choice only after finding none for a while.
-    pub(in crate::broker) async fn appoint_first_admin(&self) -> Answer<()> {
+    pub(in crate::broker) async fn appoint_first_admin(&self) -> BrokerResult<()> {
         if !self.lacks_admin() || !self.registers.fresh_within(REGISTER_TIME).await {
             self.without_admin_for_ms(false);
             return Ok(());
@@ -110,7 +110,7 @@ impl Access {
     }
 
     /// Makes a user an administrator. Answers whether it was none before.
-    async fn make_admin(&self, name: &UserName) -> Answer<bool> {
+    async fn make_admin(&self, name: &UserName) -> BrokerResult<bool> {
         let mut news = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;

@@ -4,7 +4,7 @@ use super::Access;
 use super::users::{live, live_user, user_key};
 use crate::base::ids::{Generation, UserId};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Outcome, Refusal};
+use crate::broker::{BrokerResult, Outcome, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Record, RecordKey, State, User};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub(in crate::broker) fn administers(user: &User) -> bool {
 
 impl Access {
     /// Refuses when this user is the only enabled administrator that this node knows of.
-    pub(in crate::broker) fn require_another_admin(&self, user: &User) -> Answer<()> {
+    pub(in crate::broker) fn require_another_admin(&self, user: &User) -> BrokerResult<()> {
         if administers(user) && self.catalog.count_admins() <= 1 {
             return Err(NEEDS_ANOTHER);
         }
@@ -40,7 +40,7 @@ impl Access {
         key: &RecordKey,
         before: &User,
         changed: &Arc<Record>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let is_still = changed.user().is_some_and(administers);
         if !administers(before) || is_still {
             return Ok(());
@@ -72,7 +72,7 @@ impl Access {
         key: &RecordKey,
         before: &User,
         changed: &Record,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(latest) if latest.version == changed.version => {
                 let generation = match latest.state {
@@ -101,8 +101,8 @@ impl Access {
         &self,
         key: &RecordKey,
         id: UserId,
-        next: impl Fn(&Record, &User) -> Answer<Draft> + Sync,
-    ) -> Answer<(User, Arc<Record>)> {
+        next: impl Fn(&Record, &User) -> BrokerResult<Draft> + Sync,
+    ) -> BrokerResult<(User, Arc<Record>)> {
         let _admins = self.admins.lock().await;
         let mut before = None;
         let rule = |latest: Option<&Arc<Record>>| {

@@ -1,7 +1,7 @@
 //! Rate limits: how often something may be tried in a minute.
 
 use crate::base::limits::RATE_ENTRIES_MAX;
-use crate::broker::{Answer, Refusal};
+use crate::broker::{BrokerResult, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -33,12 +33,12 @@ impl<K: Ord + Clone> Rates<K> {
     }
 
     /// Refuses when the key has used up its tries.
-    pub(crate) fn check(&self, key: &K, now_ms: u64) -> Answer<()> {
+    pub(crate) fn check(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
         self.lock().check(key, now_ms, self.limit)
     }
 
     /// Counts a try, or refuses it and does not count it.
-    pub(crate) fn take(&self, key: &K, now_ms: u64) -> Answer<()> {
+    pub(crate) fn take(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
         let mut windows = self.lock();
         windows.check(key, now_ms, self.limit)?;
         windows.count(key, now_ms);
@@ -47,7 +47,7 @@ impl<K: Ord + Clone> Rates<K> {
 }
 
 impl<K: Ord + Clone> Windows<K> {
-    fn check(&self, key: &K, now_ms: u64, limit: u32) -> Answer<()> {
+    fn check(&self, key: &K, now_ms: u64, limit: u32) -> BrokerResult<()> {
         let Some((began_ms, tries)) = self.by_key.get(key) else { return Ok(()) };
         let left_ms = (began_ms + WINDOW_MS).saturating_sub(now_ms);
         if *tries < limit || left_ms == 0 {

@@ -6,7 +6,7 @@ use crate::base::ids::UserId;
 use crate::base::names::QueueName;
 use crate::base::rules::{Rule, rule_on};
 use crate::broker::object::Object;
-use crate::broker::{Answer, Caller, Credential, Refusal};
+use crate::broker::{BrokerResult, Caller, Credential, Refusal};
 use crate::protocol::record::{Grantee, Kind, RecordKey, Right, User};
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -88,13 +88,13 @@ impl Access {
     ///
     /// # Errors
     /// `Unauthenticated`, `NotEnoughReplicas`.
-    pub async fn revalidate(&self, by: &Caller) -> Answer<()> {
+    pub async fn revalidate(&self, by: &Caller) -> BrokerResult<()> {
         self.refresh_credential(by).await?;
         self.is_current(by).then_some(()).ok_or(Refusal::Unauthenticated)
     }
 
     /// Asks for the records of a caller's credential and user, if this node may have missed a revocation.
-    pub(crate) async fn refresh_credential(&self, by: &Caller) -> Answer<()> {
+    pub(crate) async fn refresh_credential(&self, by: &Caller) -> BrokerResult<()> {
         match &by.credential {
             Credential::Session { key, .. } => self.records.refresh(from_ref(key)).await?,
             Credential::ApiKey { id, .. } => {
@@ -115,7 +115,7 @@ impl Access {
     }
 
     /// Refuses when the caller has no right at all on a queue or a topic.
-    pub(crate) fn require_any<T: Object>(&self, by: &Caller, object: &T) -> Answer<()> {
+    pub(crate) fn require_any<T: Object>(&self, by: &Caller, object: &T) -> BrokerResult<()> {
         match self.rights_on(by, object).is_empty() {
             true => Err(Refusal::Forbidden { needs: T::ANY_RIGHT }),
             false => Ok(()),
@@ -123,7 +123,12 @@ impl Access {
     }
 
     /// Refuses when the caller lacks the right.
-    pub(crate) fn require<T: Object>(&self, by: &Caller, object: &T, right: Right) -> Answer<()> {
+    pub(crate) fn require<T: Object>(
+        &self,
+        by: &Caller,
+        object: &T,
+        right: Right,
+    ) -> BrokerResult<()> {
         require_scope(by, right)?;
         if self.rights_on(by, object).contains(&right) {
             return Ok(());
@@ -133,7 +138,7 @@ impl Access {
 
     /// Refuses when the caller is neither the owner nor an administrator, or its API key lacks the scope
     /// `manage`.
-    pub(crate) fn require_owner<T: Object>(&self, by: &Caller, object: &T) -> Answer<()> {
+    pub(crate) fn require_owner<T: Object>(&self, by: &Caller, object: &T) -> BrokerResult<()> {
         require_scope(by, Right::Manage)?;
         if self.may_act_for(by, object.owner()) {
             return Ok(());
@@ -147,7 +152,7 @@ impl Access {
     }
 
     /// Refuses when the caller is no administrator (any more).
-    pub(crate) fn require_admin(&self, by: &Caller) -> Answer<()> {
+    pub(crate) fn require_admin(&self, by: &Caller) -> BrokerResult<()> {
         if self.is_admin(by) { Ok(()) } else { Err(Refusal::Forbidden { needs: "admin" }) }
     }
 
@@ -157,13 +162,13 @@ impl Access {
     }
 
     /// Refuses a caller that is no administrator according to the homes of its record [R41].
-    pub(crate) async fn confirm_admin(&self, by: &Caller) -> Answer<()> {
+    pub(crate) async fn confirm_admin(&self, by: &Caller) -> BrokerResult<()> {
         self.records.look_up(&[user_key(&by.name)], || self.require_admin(by)).await
     }
 }
 
 /// Refuses when the caller uses an API key whose scopes lack the right.
-pub(crate) fn require_scope(by: &Caller, right: Right) -> Answer<()> {
+pub(crate) fn require_scope(by: &Caller, right: Right) -> BrokerResult<()> {
     match by.scopes() {
         Some(scopes) if !scopes.contains(&right) => {
             Err(Refusal::OutOfScope { needs: right_name(right) })
@@ -173,7 +178,7 @@ pub(crate) fn require_scope(by: &Caller, right: Right) -> Answer<()> {
 }
 
 /// A queue's name from the path.
-pub(crate) fn queue_name(name: &str) -> Answer<QueueName> {
+pub(crate) fn queue_name(name: &str) -> BrokerResult<QueueName> {
     QueueName::parse(name).map_err(|e| Refusal::invalid("path.queue", "name", e.to_string()))
 }
 

@@ -9,7 +9,7 @@ use crate::base::names::UserName;
 use crate::broker::audit::{self, Act};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Caller, Credential, Origin, Page, Refusal};
+use crate::broker::{BrokerResult, Caller, Credential, Origin, Page, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, Session, State, User, Value};
 use crate::security::{Token, TokenKind};
@@ -74,7 +74,7 @@ impl Access {
         &self,
         token: &str,
         origin: impl Into<Origin>,
-    ) -> Answer<Caller> {
+    ) -> BrokerResult<Caller> {
         let origin = origin.into();
         let key = match self.keys.token_hash(token).ok_or(Refusal::Unauthenticated)? {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
@@ -128,7 +128,7 @@ impl Access {
         name: &str,
         password: &str,
         origin: impl Into<Origin>,
-    ) -> Answer<Caller> {
+    ) -> BrokerResult<Caller> {
         let origin = origin.into();
         let address = origin.address;
         // The rate limit is checked before the cache: otherwise guesses from the address of a cached client
@@ -169,7 +169,7 @@ impl Access {
         password: &str,
         terms: impl Into<SessionTerms>,
         origin: impl Into<Origin>,
-    ) -> Answer<NewSession> {
+    ) -> BrokerResult<NewSession> {
         let (terms, origin) = (terms.into(), origin.into());
         let ttl_ms = session_ms(terms.ttl_seconds)?;
         let (name, user) = self.check_password(name, password, &origin, "login").await?;
@@ -209,7 +209,7 @@ impl Access {
         by: &Caller,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Session>> {
+    ) -> BrokerResult<Page<Session>> {
         let now_ms = self.clock.wall_ms();
         let records = self.catalog.sessions_of(by.user);
         let sessions = records.iter().filter_map(|(_, record)| record.session());
@@ -225,7 +225,7 @@ impl Access {
     ///
     /// # Errors
     /// `SessionNotFound` when the caller uses no session, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn log_out_current(&self, by: &Caller) -> Answer<()> {
+    pub async fn log_out_current(&self, by: &Caller) -> BrokerResult<()> {
         let Credential::Session { key, id } = &by.credential else {
             return Err(Refusal::SessionNotFound);
         };
@@ -238,7 +238,7 @@ impl Access {
     ///
     /// # Errors
     /// `SessionNotFound` also for sessions of other users; `Overloaded`, `NotEnoughReplicas`.
-    pub async fn delete_session(&self, by: &Caller, id: &str) -> Answer<()> {
+    pub async fn delete_session(&self, by: &Caller, id: &str) -> BrokerResult<()> {
         let id = SessionId::parse(id).ok_or(Refusal::SessionNotFound)?;
         let key = RecordKey::new(Kind::Session, id.0);
         let record = self.records.find(&key, Refusal::SessionNotFound).await?;
@@ -256,7 +256,7 @@ impl Access {
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
-    pub async fn sweep(&self) -> Answer<usize> {
+    pub async fn sweep(&self) -> BrokerResult<usize> {
         self.appoint_first_admin().await?;
         let now_ms = self.clock.wall_ms();
         self.registers.forget_long_over(now_ms).await;
@@ -286,7 +286,7 @@ impl Access {
         password: &str,
         origin: &Origin,
         event: &'static str,
-    ) -> Answer<(UserName, User)> {
+    ) -> BrokerResult<(UserName, User)> {
         let checked = self.try_password(name, password, origin.address).await;
         match &checked {
             Ok(_) => count_login(audit::OK),
@@ -300,7 +300,7 @@ impl Access {
         name: &str,
         password: &str,
         address: IpAddr,
-    ) -> Answer<(UserName, User)> {
+    ) -> BrokerResult<(UserName, User)> {
         let name = UserName::parse(name).ok();
         let key = name.as_ref().map(user_key);
         self.records.refresh(key.as_slice()).await?;
@@ -334,7 +334,7 @@ impl Access {
     }
 
     /// Whether a record is of an enabled user with this password. Takes one scrypt even without a record.
-    async fn matches(&self, password: &str, record: Option<&Record>) -> Answer<bool> {
+    async fn matches(&self, password: &str, record: Option<&Record>) -> BrokerResult<bool> {
         let user = record.and_then(Record::user);
         let verified =
             self.passwords.verify(password, user.map(|user| user.password.as_str())).await;
@@ -363,7 +363,7 @@ impl Access {
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
-    pub async fn end_surplus(&self) -> Answer<usize> {
+    pub async fn end_surplus(&self) -> BrokerResult<usize> {
         let (mut surplus, now_ms) = (Vec::new(), self.clock.wall_ms());
         for user in self.crowded.take() {
             let mut sessions = self.catalog.sessions_of(user);
@@ -385,7 +385,11 @@ impl Access {
     }
 
     /// Creates the record of a credential. Its key is random, so no record can exist yet.
-    pub(in crate::broker) async fn create(&self, key: &RecordKey, value: Value) -> Answer<()> {
+    pub(in crate::broker) async fn create(
+        &self,
+        key: &RecordKey,
+        value: Value,
+    ) -> BrokerResult<()> {
         let rng = &*self.rng;
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(_) => Err(Refusal::Internal),
@@ -407,7 +411,7 @@ impl Access {
         limit: i32,
         mut all: Vec<T>,
         order: impl Fn(&T) -> Vec<u8>,
-    ) -> Answer<Page<T>> {
+    ) -> BrokerResult<Page<T>> {
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [kind, &by.user.0];
         let list = List::new(&parts);
@@ -425,7 +429,7 @@ pub(in crate::broker) fn place(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
     [&created_ms.to_be_bytes()[..], id].concat()
 }
 
-fn session_ms(ttl_seconds: i32) -> Answer<u64> {
+fn session_ms(ttl_seconds: i32) -> BrokerResult<u64> {
     match u64::try_from(ttl_seconds) {
         Ok(seconds) if (SESSION_SECONDS_MIN..=SESSION_SECONDS_MAX).contains(&ttl_seconds) => {
             Ok(seconds * 1_000)

@@ -7,7 +7,7 @@ use crate::broker::audit::{Act, OK, note_refused};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
 use crate::broker::{
-    Answer, Caller, Credential, Entry, Fault, Origin, Page, Refusal, check_if_match,
+    BrokerResult, Caller, Credential, Entry, Fault, Origin, Page, Refusal, check_if_match,
 };
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
@@ -62,7 +62,7 @@ impl Access {
         origin: impl Into<Origin>,
         name: &str,
         password: &str,
-    ) -> Answer<Entry<User>> {
+    ) -> BrokerResult<Entry<User>> {
         let origin = origin.into();
         let registered = self.try_register(by, &origin, name, password).await;
         if let Err(refusal) = &registered {
@@ -77,7 +77,7 @@ impl Access {
         origin: &Origin,
         name: &str,
         password: &str,
-    ) -> Answer<Entry<User>> {
+    ) -> BrokerResult<Entry<User>> {
         let by_admin = by.is_some_and(|by| self.is_admin(by));
         if !self.settings.registration_open && !by_admin {
             return Err(Refusal::RegistrationClosed);
@@ -99,7 +99,7 @@ impl Access {
     ///
     /// # Errors
     /// `Forbidden` for others, whether or not the user exists; `Invalid`, `UserNotFound`.
-    pub async fn get_user(&self, by: &Caller, name: &str) -> Answer<Entry<User>> {
+    pub async fn get_user(&self, by: &Caller, name: &str) -> BrokerResult<Entry<User>> {
         let (name, record) = self.user_for(by, name, None).await?;
         entry(&name, record)
     }
@@ -114,7 +114,7 @@ impl Access {
         prefix: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Entry<User>>> {
+    ) -> BrokerResult<Page<Entry<User>>> {
         self.confirm_admin(by).await?;
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"users", prefix.as_bytes()];
@@ -144,7 +144,7 @@ impl Access {
         name: &str,
         patch: UserPatch,
         if_match: Option<&str>,
-    ) -> Answer<Entry<User>> {
+    ) -> BrokerResult<Entry<User>> {
         if patch.admin.is_some() || patch.disabled.is_some() {
             self.confirm_admin(by).await?;
         }
@@ -224,7 +224,7 @@ impl Access {
         by: &Caller,
         name: &str,
         if_match: Option<&str>,
-    ) -> Answer<(UserName, Arc<Record>)> {
+    ) -> BrokerResult<(UserName, Arc<Record>)> {
         let name = if name == "me" { by.name.clone() } else { user_in_path(name)? };
         if name != by.name {
             self.confirm_admin(by).await?;
@@ -242,7 +242,7 @@ impl Access {
         name: &UserName,
         password: &str,
         admin: bool,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let key = user_key(name);
         let require_free = |latest: Option<&Arc<Record>>| match latest {
             Some(record) if record.state != State::Free => Err(Refusal::NameTaken { what: "user" }),
@@ -281,7 +281,7 @@ impl Access {
         name: &UserName,
         record: &Record,
         patch: &UserPatch,
-    ) -> Answer<Option<u64>> {
+    ) -> BrokerResult<Option<u64>> {
         let Some(password) = &patch.password else { return Ok(None) };
         check_password_rule(name.as_str(), password)
             .map_err(|fault| Refusal::Invalid(vec![fault]))?;
@@ -300,11 +300,11 @@ impl Access {
         }
     }
 
-    async fn hash(&self, password: &str) -> Answer<String> {
+    async fn hash(&self, password: &str) -> BrokerResult<String> {
         self.passwords.hash(password).await.map_err(|_| HASHERS_BUSY)
     }
 
-    fn patched(&self, user: &User, patch: &UserPatch, hash: Option<&str>) -> Answer<User> {
+    fn patched(&self, user: &User, patch: &UserPatch, hash: Option<&str>) -> BrokerResult<User> {
         let mut next = user.clone();
         next.admin = patch.admin.unwrap_or(user.admin);
         next.disabled = patch.disabled.unwrap_or(user.disabled);
@@ -332,7 +332,7 @@ pub(crate) fn user_key(name: &UserName) -> RecordKey {
 }
 
 /// A user's name from the path.
-pub(crate) fn user_in_path(name: &str) -> Answer<UserName> {
+pub(crate) fn user_in_path(name: &str) -> BrokerResult<UserName> {
     UserName::parse(name).map_err(|e| Refusal::invalid("path.username", "name", e.to_string()))
 }
 
@@ -351,12 +351,14 @@ pub(in crate::broker) fn live(generation: Generation, user: User) -> Draft {
     Draft { generation, state: State::Live, value: Value::User(user) }
 }
 
-pub(in crate::broker) fn live_user(latest: Option<&Arc<Record>>) -> Answer<(&Arc<Record>, &User)> {
+pub(in crate::broker) fn live_user(
+    latest: Option<&Arc<Record>>,
+) -> BrokerResult<(&Arc<Record>, &User)> {
     let latest = latest.ok_or(Refusal::UserNotFound)?;
     Ok((latest, latest.user().ok_or(Refusal::UserNotFound)?))
 }
 
-fn entry(name: &UserName, record: Arc<Record>) -> Answer<Entry<User>> {
+fn entry(name: &UserName, record: Arc<Record>) -> BrokerResult<Entry<User>> {
     let value = record.user().ok_or(Refusal::UserNotFound)?.clone();
     Ok(Entry { name: name.to_string(), record, value })
 }
@@ -379,7 +381,7 @@ fn wrong_password() -> Refusal {
     Refusal::invalid("current_password", "wrong", "this is not the current password")
 }
 
-pub(in crate::broker) fn new_user(name: &str, password: &str) -> Answer<UserName> {
+pub(in crate::broker) fn new_user(name: &str, password: &str) -> BrokerResult<UserName> {
     let parsed = UserName::parse(name);
     let bad_name = parsed.clone().err().map(|e| Fault::new("username", "name", e.to_string()));
     let bad_password = check_password_rule(name, password).err();

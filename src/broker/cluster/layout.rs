@@ -5,7 +5,7 @@ use super::layout_changes::AMEND_TRIES;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::HOMES;
 use crate::broker::refusal::Outcome;
-use crate::broker::{Answer, Caller, Refusal};
+use crate::broker::{BrokerResult, Caller, Refusal};
 use crate::layout::changes::{Change, Kind, Order, Phase, Unfit};
 use crate::layout::placement::Placement;
 use crate::layout::seats::Seats;
@@ -96,7 +96,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`.
-    pub async fn layout(&self, by: &Caller) -> Answer<LayoutState> {
+    pub async fn layout(&self, by: &Caller) -> BrokerResult<LayoutState> {
         self.access.confirm_admin(by).await?;
         let now = self.coordinator.layouts().now();
         let change = now.seats.change.as_ref();
@@ -110,7 +110,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`, `Invalid`, `LayoutChanged`, `WouldLoseData`, `NotEnoughReplicas`.
-    pub async fn change_layout(&self, by: &Caller, ordered: Ordered) -> Answer<ChangeState> {
+    pub async fn change_layout(&self, by: &Caller, ordered: Ordered) -> BrokerResult<ChangeState> {
         self.access.confirm_admin(by).await?;
         let (state, is_new) = self.order_layout(ordered).await?;
         let Ordered { order, accepts_loss, .. } = ordered;
@@ -131,7 +131,7 @@ impl ClusterControl {
     pub(in crate::broker) async fn order_layout(
         &self,
         ordered: Ordered,
-    ) -> Answer<(ChangeState, bool)> {
+    ) -> BrokerResult<(ChangeState, bool)> {
         for _ in 0..AMEND_TRIES {
             if let Some(done) = self.try_to_order(ordered).await? {
                 return Ok(done);
@@ -142,7 +142,7 @@ impl ClusterControl {
 
     /// `None`: the layout changed meanwhile, for example because a member has finished copying. The order
     /// has to be checked again by the new layout.
-    async fn try_to_order(&self, ordered: Ordered) -> Answer<Option<(ChangeState, bool)>> {
+    async fn try_to_order(&self, ordered: Ordered) -> BrokerResult<Option<(ChangeState, bool)>> {
         let Ordered { order, accepts_loss, is_dry } = ordered;
         let key = RecordKey::layout();
         self.registers.confirm(&key).await.map_err(|error| refused(&error))?;
@@ -198,7 +198,7 @@ impl ClusterControl {
         now: &InForce,
         (next, placement): (&Seats, &Placement),
         order: Order,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let Some(change) = &next.change else { return Ok(()) };
         let is_away = |node: &NodeId| !self.coordinator.is_up(*node);
         let risked_by = |gone: BTreeSet<NodeId>| self.at_risk(placement, &gone);
@@ -252,7 +252,7 @@ impl ClusterControl {
 
     /// Refuses a newcomer that this node does not hear of within [`HEARSAY_TIME`], as its id is probably
     /// wrong. Refuses to drain a node that does not answer, and to put one to rest that does.
-    async fn check_nodes(&self, seats: &Seats, order: Order) -> Answer<()> {
+    async fn check_nodes(&self, seats: &Seats, order: Order) -> BrokerResult<()> {
         if let Order::Drain(node) = order
             && seats.has(node)
             && !self.coordinator.is_up(node)

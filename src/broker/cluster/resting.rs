@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_back_in_time_does_not_rest() {
+    fn a_member_that_returns_in_time_does_not_rest() {
         let (mut absences, began) = (Absences::default(), Instant::now());
         let (a, b) = (NodeId(1), NodeId(2));
         let half = REST_AFTER / 2;

@@ -4,7 +4,7 @@ use super::Messaging;
 use super::sources::{Reading, Source};
 use crate::base::limits;
 use crate::broker::cursors::{List, page_limit};
-use crate::broker::{Answer, Caller, Outcome, Page, Refusal};
+use crate::broker::{BrokerResult, Caller, Outcome, Page, Refusal};
 use crate::message::envelope::{Content, DeathReason};
 use crate::protocol::record::Right;
 use crate::protocol::stream::{MessageId, Place, Standing};
@@ -72,7 +72,7 @@ impl Messaging {
         state: Option<MessageState>,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<BrowsedMessage>> {
+    ) -> BrokerResult<Page<BrowsedMessage>> {
         let reading = self.reading(by, source, Right::Browse).await?;
         let limit = page_limit(limit)?;
         let word: &[u8] = state.map_or(b"", |state| word(state).as_bytes());
@@ -105,7 +105,7 @@ impl Messaging {
         by: &Caller,
         source: Source<'_>,
         id: &str,
-    ) -> Answer<BrowsedMessage> {
+    ) -> BrokerResult<BrowsedMessage> {
         let (reading, id) = self.reading_with(by, source, Right::Browse, id).await?;
         let finding =
             self.operations.find(&reading.stream, reading.reader, id, reading.retention_ms);
@@ -121,7 +121,7 @@ impl Messaging {
         source: Source<'_>,
         right: Right,
         id: &str,
-    ) -> Answer<(Reading, MessageId)> {
+    ) -> BrokerResult<(Reading, MessageId)> {
         let mut reading = self.reading(by, source, right).await?;
         let mut parsed = MessageId::parse(id, reading.stream.generation);
         if MessageId::is_of_another(id, reading.stream.generation) {
@@ -137,7 +137,12 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` for what is no id of its messages, `Overloaded`,
     /// `NotEnoughReplicas`.
-    pub async fn delete_message(&self, by: &Caller, source: Source<'_>, id: &str) -> Answer<()> {
+    pub async fn delete_message(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+        id: &str,
+    ) -> BrokerResult<()> {
         let (reading, parsed) = self.reading_with(by, source, Right::Manage, id).await?;
         match self.operations.remove(&reading.stream, reading.reader, parsed).await {
             Settled::Done | Settled::Lost => {}
@@ -160,7 +165,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn purge(&self, by: &Caller, source: Source<'_>) -> Answer<i64> {
+    pub async fn purge(&self, by: &Caller, source: Source<'_>) -> BrokerResult<i64> {
         let reading = self.reading(by, source, Right::Manage).await?;
         let purged = self.operations.purge(&reading.stream, reading.reader).await;
         let count = match purged {
@@ -181,7 +186,12 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn redrive(&self, by: &Caller, source: Source<'_>, max: i32) -> Answer<Redriven> {
+    pub async fn redrive(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+        max: i32,
+    ) -> BrokerResult<Redriven> {
         let reading = self.reading(by, source, Right::Manage).await?;
         let max = usize::try_from(max).unwrap_or(0).clamp(1, limits::REDRIVE_BATCH_MAX);
         let redriving = self.operations.redrive(&reading.stream, reading.reader, max);

@@ -15,7 +15,7 @@ use super::receipts::Receipt;
 use super::receive::{ReceiveRequest, ReceivedMessage, clamp};
 use crate::base::ids::{Generation, RequesterId, SubscriptionId};
 use crate::base::limits;
-use crate::broker::{Action, Answer, Caller, Refusal};
+use crate::broker::{Action, BrokerResult, Caller, Refusal};
 use crate::crdt::dot::Dot;
 use crate::protocol::op::{self, SettleAction, SettleItem};
 use crate::protocol::record::State as Stage;
@@ -119,7 +119,11 @@ impl Messaging {
     ///
     /// # Errors
     /// [`Refusal`], when the source is unknown or the caller may not receive from it.
-    pub async fn consume(self: &Arc<Self>, by: Caller, terms: ConsumerTerms) -> Answer<Consumer> {
+    pub async fn consume(
+        self: &Arc<Self>,
+        by: Caller,
+        terms: ConsumerTerms,
+    ) -> BrokerResult<Consumer> {
         let ConsumerTerms { source, lease_seconds, window } = terms;
         self.judge_receiver(&by, source.as_source()).await?;
         let credit = match window {
@@ -244,7 +248,7 @@ impl Shared {
     }
 
     /// Leases messages, waiting for one.
-    async fn pull(&self, max: usize, lease_seconds: i32) -> Answer<()> {
+    async fn pull(&self, max: usize, lease_seconds: i32) -> BrokerResult<()> {
         // Short leases are taken one at a time: others would run out before their messages are handed out.
         let max = if lease_seconds < 5 { 1 } else { max.min(limits::CONSUMER_AHEAD_MAX) };
         let request = ReceiveRequest {
@@ -383,7 +387,7 @@ impl Handle {
     ///
     /// # Errors
     /// `Invalid`, when that is more than a consumer may have.
-    pub fn add_credit(&self, more: usize) -> Answer<()> {
+    pub fn add_credit(&self, more: usize) -> BrokerResult<()> {
         let max = usize::try_from(limits::CREDIT_MAX).unwrap_or(0);
         {
             let mut state = self.0.lock();

@@ -3,7 +3,7 @@
 
 use super::Messaging;
 use crate::base::ids::{Generation, SubscriptionId};
-use crate::broker::{Answer, Refusal};
+use crate::broker::{BrokerResult, Refusal};
 use crate::protocol::record::{Kind, Record, RecordKey, Value};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::settings;
@@ -84,7 +84,7 @@ impl Messaging {
 
     /// Does the upkeep that is left to do in a stream; none if it is gone. Returns whether something could
     /// not be leased or moved.
-    pub(in crate::broker) async fn attend(&self, generation: Generation) -> Answer<bool> {
+    pub(in crate::broker) async fn attend(&self, generation: Generation) -> BrokerResult<bool> {
         let Some((key, record)) = self.catalog.stream_by_generation(generation) else {
             return Ok(false);
         };

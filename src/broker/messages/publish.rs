@@ -3,7 +3,7 @@
 use super::Messaging;
 use super::send::{Durability, Intake, OutgoingMessage, SendResult, SendStatus};
 use crate::base::names::TopicName;
-use crate::broker::{Address, Answer, Caller, Refusal};
+use crate::broker::{Address, BrokerResult, Caller, Refusal};
 use crate::protocol::record::{Record, Right, Topic};
 use crate::protocol::stream::SubscriptionSet;
 use crate::replication::operations::send::{Outgoing, Sender, Stored};
@@ -32,7 +32,7 @@ impl Messaging {
         durability: Durability,
         require_route: bool,
         key: Option<&str>,
-    ) -> Answer<Vec<PublishResult>> {
+    ) -> BrokerResult<Vec<PublishResult>> {
         let admit = |_: &Record, topic: &Topic| self.access.require(by, topic, Right::Publish);
         let (_, record) = self.objects.object_named(topic, admit).await?;
         let value = record.topic().ok_or(Refusal::TopicNotFound)?;

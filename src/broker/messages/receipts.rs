@@ -8,7 +8,7 @@ use crate::base::encode::encode;
 use crate::base::ids::{Generation, RequesterId, SubscriptionId};
 use crate::base::limits::REGISTER_TIME;
 use crate::broker::objects::name_of;
-use crate::broker::{Answer, Outcome, Refusal};
+use crate::broker::{BrokerResult, Outcome, Refusal};
 use crate::protocol::op::{SettleAction, SettleItem};
 use crate::protocol::stream::Place;
 use crate::replication::operations::receive::Lease;
@@ -73,7 +73,7 @@ impl Messaging {
     /// # Errors
     /// `ReceiptInvalid` for a text that is no receipt, `QueueNotFound`, `SubscriptionNotFound`,
     /// `NotEnoughReplicas`.
-    pub async fn source_of_receipt(&self, receipt: &str) -> Answer<SourceName> {
+    pub async fn source_of_receipt(&self, receipt: &str) -> BrokerResult<SourceName> {
         let receipt = self.open_receipt(receipt).ok_or(Refusal::ReceiptInvalid)?;
         if let Ok(source) = self.known_source(&receipt) {
             return Ok(source);
@@ -85,7 +85,7 @@ impl Messaging {
         self.known_source(&receipt)
     }
 
-    fn known_source(&self, receipt: &Receipt) -> Answer<SourceName> {
+    fn known_source(&self, receipt: &Receipt) -> BrokerResult<SourceName> {
         if receipt.reader == SubscriptionId::QUEUE {
             let found = self.catalog.stream_by_generation(receipt.generation);
             let (key, _) = found.ok_or(Refusal::QueueNotFound)?;

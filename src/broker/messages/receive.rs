@@ -5,7 +5,7 @@ use super::Messaging;
 use super::sources::{Reading, Source};
 use crate::base::ids::RequesterId;
 use crate::base::limits;
-use crate::broker::{Answer, Caller, Outcome, Refusal};
+use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
 use crate::message::envelope::Content;
 use crate::protocol::op::SettleAction;
 use crate::protocol::stream::MessageId;
@@ -72,7 +72,7 @@ impl Messaging {
         source: Source<'_>,
         request: ReceiveRequest,
         idle: impl FnMut() + Send,
-    ) -> Answer<Vec<ReceivedMessage>> {
+    ) -> BrokerResult<Vec<ReceivedMessage>> {
         self.receive_within(by, source, request, limits::RECEIVE_BYTES_MAX, idle).await
     }
 
@@ -84,7 +84,7 @@ impl Messaging {
         request: ReceiveRequest,
         bytes_max: usize,
         mut idle: impl FnMut() + Send,
-    ) -> Answer<Vec<ReceivedMessage>> {
+    ) -> BrokerResult<Vec<ReceivedMessage>> {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
         let ends = Instant::now() + wait;
@@ -150,7 +150,7 @@ impl Messaging {
         reading: &Reading,
         request: &ReceiveRequest,
         bytes_max: usize,
-    ) -> Answer<Granted> {
+    ) -> BrokerResult<Granted> {
         let seconds = request.lease_seconds.unwrap_or(reading.lease_seconds);
         // A caller that lost its right gets nothing, not even messages that it has under lease. A paused
         // source still answers repeated requests and hands out dead messages.
@@ -189,7 +189,7 @@ impl Messaging {
         reading: &Reading,
         mut granted: Granted,
         auto_ack: bool,
-    ) -> Answer<Vec<ReceivedMessage>> {
+    ) -> BrokerResult<Vec<ReceivedMessage>> {
         // The replicas may have taken their time since the caller was judged [R45].
         self.require_visible(by, &self.judge_receiver(by, source).await?)?;
         granted.keep_running();
@@ -310,7 +310,7 @@ mod tests {
     async fn waiting(
         broker: &Arc<Broker>,
         by: &Caller,
-    ) -> tokio::task::JoinHandle<Answer<Vec<ReceivedMessage>>> {
+    ) -> tokio::task::JoinHandle<BrokerResult<Vec<ReceivedMessage>>> {
         waiting_for(broker, by, wait()).await
     }
 
@@ -318,7 +318,7 @@ mod tests {
         broker: &Arc<Broker>,
         by: &Caller,
         request: ReceiveRequest,
-    ) -> tokio::task::JoinHandle<Answer<Vec<ReceivedMessage>>> {
+    ) -> tokio::task::JoinHandle<BrokerResult<Vec<ReceivedMessage>>> {
         let (idle, idles) = tokio::sync::oneshot::channel();
         let (broker, by, mut idle) = (broker.clone(), by.clone(), Some(idle));
         let receive = tokio::spawn(async move {
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_who_lost_its_right_gets_nothing_and_wakes_the_next() {
+    async fn r45_a_receiver_that_lost_its_right_gets_nothing_and_wakes_the_next() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_who_lost_its_right_while_replicas_were_asked_gets_nothing() {
+    async fn r45_a_receiver_that_lost_its_right_during_the_vote_gets_nothing() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_the_dead_is_woken_by_a_death_and_not_by_a_message() {
+    async fn a_receive_of_dead_letters_is_woken_by_a_death_and_not_by_a_send() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r45_who_may_no_longer_receive_leaves_the_dead_to_the_next() {
+    async fn r45_a_receiver_that_lost_its_right_leaves_dead_letters_to_the_next() {
         let broker = broker();
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;

@@ -4,7 +4,7 @@ use super::Messaging;
 use crate::base::limits;
 use crate::base::names::{SubscriptionName, TopicName};
 use crate::broker::refusal::CHANGED;
-use crate::broker::{Address, Answer, Outcome, Refusal};
+use crate::broker::{Address, BrokerResult, Outcome, Refusal};
 use crate::protocol::op;
 use crate::protocol::record::{Ending, Kind, RecordKey};
 
@@ -26,7 +26,7 @@ impl Messaging {
         &self,
         address: &Address,
         told: Result<T, op::ReplicaRefusal>,
-    ) -> Answer<T> {
+    ) -> BrokerResult<T> {
         match told {
             Ok(told) => Ok(told),
             Err(why) => Err(self.refusal_of(address, why).await),

@@ -4,7 +4,7 @@ use super::Messaging;
 use crate::base::ids::Generation;
 use crate::base::limits;
 use crate::broker::access::rights::queue_name;
-use crate::broker::{Address, Answer, Caller, Fault, Refusal};
+use crate::broker::{Address, BrokerResult, Caller, Fault, Refusal};
 use crate::crdt::dot::{Dot, SendKey};
 use crate::message::envelope::{Body, Content};
 use crate::protocol::op;
@@ -121,7 +121,7 @@ impl Messaging {
         messages: Vec<OutgoingMessage>,
         durability: Durability,
         key: Option<&str>,
-    ) -> Answer<Vec<SendResult>> {
+    ) -> BrokerResult<Vec<SendResult>> {
         let admit = |_: &Record, queue: &Queue| {
             self.access.require(by, queue, Right::Send)?;
             if queue.ending == Ending::Drain { Err(Refusal::Draining) } else { Ok(()) }
@@ -152,7 +152,7 @@ impl Messaging {
         intake: &Intake,
         messages: Vec<OutgoingMessage>,
         key: Option<&str>,
-    ) -> Answer<(Vec<Outgoing>, Vec<Option<Refusal>>)> {
+    ) -> BrokerResult<(Vec<Outgoing>, Vec<Option<Refusal>>)> {
         check_batch(messages.len())?;
         if intake.dedup_seconds == 0 {
             check_no_keys(&messages, key)?;
@@ -245,7 +245,7 @@ impl Messaging {
     }
 }
 
-fn check_batch(count: usize) -> Answer<()> {
+fn check_batch(count: usize) -> BrokerResult<()> {
     if (1..=limits::SEND_BATCH_MAX).contains(&count) {
         return Ok(());
     }
@@ -254,7 +254,7 @@ fn check_batch(count: usize) -> Answer<()> {
 }
 
 /// A stream without a deduplication window refuses keys, so that no client believes a repeat to be safe.
-fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> Answer<()> {
+fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResult<()> {
     let field = match (key, messages.iter().position(|m| m.dedup_id.is_some())) {
         (Some(_), _) => "header.Idempotency-Key".to_owned(),
         (None, Some(index)) => format!("messages[{index}].dedup_id"),
@@ -265,7 +265,7 @@ fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> Answer<()> 
 }
 
 /// Refuses times beyond the stream's retention, and messages that expire before they are due.
-fn check_times(messages: &[OutgoingMessage], intake: &Intake, now_ms: u64) -> Answer<()> {
+fn check_times(messages: &[OutgoingMessage], intake: &Intake, now_ms: u64) -> BrokerResult<()> {
     let retention_seconds = intake.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
     let last_ms = now_ms + ms(retention_seconds);
@@ -303,7 +303,7 @@ fn check_times(messages: &[OutgoingMessage], intake: &Intake, now_ms: u64) -> An
 }
 
 /// Refuses two messages of one request under one `dedup_id`, as they contradict each other.
-fn check_distinct(messages: &[OutgoingMessage]) -> Answer<()> {
+fn check_distinct(messages: &[OutgoingMessage]) -> BrokerResult<()> {
     let mut seen = std::collections::BTreeSet::new();
     for (index, message) in messages.iter().enumerate() {
         if let Some(id) = &message.dedup_id

@@ -5,7 +5,7 @@ use super::receipts::{Receipt, fingerprint};
 use super::receive::clamp;
 use super::sources::{Reading, Source};
 use crate::base::limits;
-use crate::broker::{Answer, Caller, Fault, Refusal};
+use crate::broker::{BrokerResult, Caller, Fault, Refusal};
 use crate::message::envelope::Reason;
 use crate::protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use crate::protocol::record::Right;
@@ -90,7 +90,7 @@ impl Messaging {
         by: &Caller,
         source: Source<'_>,
         settlements: Vec<Settlement>,
-    ) -> Answer<Vec<Verdict>> {
+    ) -> BrokerResult<Vec<Verdict>> {
         let mut reading = self.reading(by, source, Right::Receive).await?;
         check_batch(&settlements)?;
         let mut opened = self.judge_receipts(&reading, &settlements);
@@ -222,7 +222,7 @@ fn item_of(receipt: &Receipt, action: Action) -> SettleItem {
 
 /// Checks the size of a batch, and that it has each receipt once: two actions on one message would
 /// contradict each other.
-fn check_batch(settlements: &[Settlement]) -> Answer<()> {
+fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
     let fault = |message: String, code| {
         let field = "receipts".to_owned();
         Err(Refusal::Invalid(vec![Fault { field, message, code }]))
@@ -240,7 +240,7 @@ fn check_batch(settlements: &[Settlement]) -> Answer<()> {
 
 /// Refuses delays that exceed the retention. A fault names `settlements[i]`, which the caller maps to its
 /// own field.
-fn check_delays(settlements: &[Settlement], retention_ms: u64) -> Answer<()> {
+fn check_delays(settlements: &[Settlement], retention_ms: u64) -> BrokerResult<()> {
     let seconds = i32::try_from(retention_ms / 1_000).unwrap_or(i32::MAX);
     let is_long = |s: &Settlement| matches!(s.action, Action::Release { delay_seconds: Some(delay), .. } if delay > seconds);
     let faults = settlements.iter().enumerate().filter(|(_, s)| is_long(s)).map(|(i, _)| {

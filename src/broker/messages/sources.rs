@@ -6,7 +6,7 @@ use crate::base::names::{QueueName, TopicName};
 use crate::broker::access::rights::{queue_name, right_name};
 use crate::broker::object::Object as _;
 use crate::broker::objects::subscriptions::subscription_keys;
-use crate::broker::{Answer, Caller, Refusal};
+use crate::broker::{BrokerResult, Caller, Refusal};
 use crate::message::envelope::{Died, Reason};
 use crate::protocol::lease::Death;
 use crate::protocol::record::{Phase, Queue, RecordKey, Right};
@@ -29,7 +29,7 @@ pub enum Source<'a> {
 
 impl Source<'_> {
     /// The keys of the records that describe it.
-    pub(super) fn keys(self) -> Answer<Vec<RecordKey>> {
+    pub(super) fn keys(self) -> BrokerResult<Vec<RecordKey>> {
         match self {
             Self::Queue(name) => Ok(vec![Queue::key(name)?]),
             Self::Subscription { topic, name } => subscription_keys(topic, name).map(Vec::from),
@@ -112,12 +112,16 @@ impl Messaging {
         by: &Caller,
         source: Source<'_>,
         right: Right,
-    ) -> Answer<Reading> {
+    ) -> BrokerResult<Reading> {
         self.records.look_up(&source.keys()?, || self.known_reading(by, source, right)).await
     }
 
     /// The reader for a receive, if the caller's credential and right still hold [R45].
-    pub(super) async fn judge_receiver(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
+    pub(super) async fn judge_receiver(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+    ) -> BrokerResult<Reading> {
         self.access.refresh_credential(by).await?;
         // Credential and right are judged together, after the last wait.
         self.records.look_up(&source.keys()?, || self.recheck_receiver(by, source)).await
@@ -125,14 +129,23 @@ impl Messaging {
 
     /// [`Self::judge_receiver`] by this node's copies alone, for a caller that has passed it before: a refusal
     /// then comes from a later record, and needs no confirmation.
-    pub(super) fn recheck_receiver(&self, by: &Caller, source: Source<'_>) -> Answer<Reading> {
+    pub(super) fn recheck_receiver(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+    ) -> BrokerResult<Reading> {
         if !self.access.is_current(by) {
             return Err(Refusal::Unauthenticated);
         }
         self.known_reading(by, source, Right::Receive)
     }
 
-    fn known_reading(&self, by: &Caller, source: Source<'_>, right: Right) -> Answer<Reading> {
+    fn known_reading(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+        right: Right,
+    ) -> BrokerResult<Reading> {
         let reading = match source {
             Source::Queue(name) => self.reading_queue(by, name, right)?,
             Source::Subscription { topic, name } => self.reading_subscription(by, topic, name)?,
@@ -145,7 +158,7 @@ impl Messaging {
 
     /// Refuses when the messages are hidden from the caller, as the creator lost the right to subscribe.
     /// Administrators see them.
-    pub(super) fn require_visible(&self, by: &Caller, reading: &Reading) -> Answer<()> {
+    pub(super) fn require_visible(&self, by: &Caller, reading: &Reading) -> BrokerResult<()> {
         match reading.is_suspended && !self.access.is_admin(by) {
             true => Err(Refusal::Forbidden { needs: right_name(Right::Subscribe) }),
             false => Ok(()),
@@ -153,7 +166,7 @@ impl Messaging {
     }
 
     /// Subscriptions have no grants: the caller must be the creator or an administrator.
-    fn reading_subscription(&self, by: &Caller, topic: &str, name: &str) -> Answer<Reading> {
+    fn reading_subscription(&self, by: &Caller, topic: &str, name: &str) -> BrokerResult<Reading> {
         let found = self.objects.known_subscription(&subscription_keys(topic, name)?)?;
         let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
         self.objects.require_creator_of(by, subscription)?;
@@ -179,7 +192,7 @@ impl Messaging {
         })
     }
 
-    fn reading_queue(&self, by: &Caller, name: &str, right: Right) -> Answer<Reading> {
+    fn reading_queue(&self, by: &Caller, name: &str, right: Right) -> BrokerResult<Reading> {
         let name = queue_name(name)?;
         let record = self.catalog.queue(&name).ok_or(Refusal::QueueNotFound)?;
         let queue = record.queue().ok_or(Refusal::QueueNotFound)?;

@@ -5,7 +5,7 @@ use super::browse::whole;
 use super::sources::Address;
 use crate::base::ids::SubscriptionId;
 use crate::base::names::QueueName;
-use crate::broker::{Answer, Entry, Refusal};
+use crate::broker::{BrokerResult, Entry, Refusal};
 use crate::protocol::record::{Queue, Subscription, Topic};
 pub use crate::replication::operations::stats::CopyState;
 use crate::replication::operations::stats::Counted;
@@ -54,7 +54,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Overloaded`.
-    pub async fn queue_stats(&self, entry: &Entry<Queue>) -> Answer<QueueStats> {
+    pub async fn queue_stats(&self, entry: &Entry<Queue>) -> BrokerResult<QueueStats> {
         let stream = self.objects.stream_of(&entry.record, &entry.value)?;
         let counting = self.operations.stats(&stream, SubscriptionId::QUEUE);
         match (counting.await, QueueName::parse(&entry.name)) {
@@ -66,7 +66,7 @@ impl Messaging {
 
     /// [`Self::queue_stats`] of many queues, in their order. They are counted concurrently, so that
     /// timeouts of silent replicas do not add up.
-    pub async fn queues_stats(&self, entries: &[Entry<Queue>]) -> Vec<Answer<QueueStats>> {
+    pub async fn queues_stats(&self, entries: &[Entry<Queue>]) -> Vec<BrokerResult<QueueStats>> {
         let mut counted = Vec::with_capacity(entries.len());
         for some in entries.chunks(COUNTS_AT_ONCE) {
             let counting = some.iter().map(|entry| self.queue_stats(entry).boxed());
@@ -79,7 +79,10 @@ impl Messaging {
     ///
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
-    pub async fn subscription_stats(&self, entry: &Entry<Subscription>) -> Answer<QueueStats> {
+    pub async fn subscription_stats(
+        &self,
+        entry: &Entry<Subscription>,
+    ) -> BrokerResult<QueueStats> {
         let (_, stream) = self.objects.topic_of(&entry.record).ok_or(Refusal::TopicNotFound)?;
         let reader = SubscriptionId::of(entry.record.generation);
         let counted = self.operations.stats(&stream, reader).await;
@@ -91,7 +94,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
-    pub async fn topic_stats(&self, entry: &Entry<Topic>) -> Answer<TopicStats> {
+    pub async fn topic_stats(&self, entry: &Entry<Topic>) -> BrokerResult<TopicStats> {
         let stream = self.objects.stream_of(&entry.record, &entry.value)?;
         let kept = self.operations.kept(&stream).await;
         let kept = self.objects.or_refusal_of_topic(stream.generation, kept).await?;

@@ -10,7 +10,7 @@ use super::Objects;
 use super::{Object, name_of};
 use crate::base::ids::{Generation, UserId};
 use crate::base::seams::blocking;
-use crate::broker::{Answer, Caller, Outcome, Refusal, check_if_match};
+use crate::broker::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
 use crate::metadata::{ChangeError, Draft};
 use crate::protocol::op::{self, Closes, Seal};
 use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, State, Topic, Value};
@@ -57,7 +57,7 @@ impl Objects {
         name: &str,
         messages: Messages,
         if_match: Option<&str>,
-    ) -> Answer<Deleted> {
+    ) -> BrokerResult<Deleted> {
         self.delete_object::<Queue>(by, name, messages, if_match).await
     }
 
@@ -68,7 +68,7 @@ impl Objects {
         name: &str,
         messages: Messages,
         if_match: Option<&str>,
-    ) -> Answer<Deleted> {
+    ) -> BrokerResult<Deleted> {
         let admit = |record: &Record, object: &T| {
             self.access.require_owner(by, object)?;
             check_if_match(if_match, record)
@@ -103,7 +103,7 @@ impl Objects {
         record: &Record,
         object: T,
         messages: Messages,
-    ) -> Answer<Deleted> {
+    ) -> BrokerResult<Deleted> {
         let ending = match messages {
             Messages::Drain => return self.drain(key, record, object).await,
             Messages::Discard => Ending::Discard,
@@ -125,7 +125,7 @@ impl Objects {
         &self,
         key: &RecordKey,
         record: &Record,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         for _ in 0..TRIES_MAX {
             let latest = self.catalog.live(key).filter(|it| it.generation == record.generation);
             let Some(latest) = latest else { return Ok(()) };
@@ -140,7 +140,7 @@ impl Objects {
 
     /// Decides the deletions of a user's objects that go only if they are empty. Such an object may come back,
     /// and must not be without an owner then.
-    pub(super) async fn decide_deletions_of(&self, user: UserId) -> Answer<()> {
+    pub(super) async fn decide_deletions_of(&self, user: UserId) -> BrokerResult<()> {
         for (key, record) in self.catalog.sealed() {
             let (owner, ending) = match &record.value {
                 Value::Queue(queue) => (queue.owner, queue.ending),
@@ -155,7 +155,7 @@ impl Objects {
     }
 
     /// Completes the deletion of a sealed record, or takes it back if the object is not empty.
-    async fn finish_deletion(&self, key: &RecordKey) -> Answer<()> {
+    async fn finish_deletion(&self, key: &RecordKey) -> BrokerResult<()> {
         // While this node was away, another may have found a message and lifted the seal: then no
         // subscription may be ended.
         self.records.confirm(key).await?;
@@ -177,7 +177,7 @@ impl Objects {
         record: &Record,
         object: T,
         ending: Ending,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let value = object.with_ending(ending).into_value();
         let sealed = self.write(key, record, State::Sealed, value).await?;
         self.complete::<T>(key, &sealed).await.map_err(once_begun)
@@ -188,7 +188,7 @@ impl Objects {
         key: &RecordKey,
         record: &Record,
         object: T,
-    ) -> Answer<Deleted> {
+    ) -> BrokerResult<Deleted> {
         if object.ending() == Ending::Drain {
             return Ok(Deleted::Draining);
         }
@@ -200,7 +200,7 @@ impl Objects {
     }
 
     /// Steps two and three, from wherever an earlier attempt stopped.
-    async fn complete<T: Object>(&self, key: &RecordKey, sealed: &Arc<Record>) -> Answer<()> {
+    async fn complete<T: Object>(&self, key: &RecordKey, sealed: &Arc<Record>) -> BrokerResult<()> {
         let Some(object) = T::of(&sealed.value) else { return Ok(()) };
         if object.ending() == Ending::IfEmpty {
             // One call seals and counts, so that each replica of the majority closes the stream before it
@@ -236,7 +236,7 @@ impl Objects {
     }
 
     /// Another node changed the record first: its decision stands, and is completed.
-    async fn heed_faster<T: Object>(&self, key: &RecordKey, sealed: &Record) -> Answer<()> {
+    async fn heed_faster<T: Object>(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
         match self.catalog.get(key).filter(|latest| latest.generation == sealed.generation) {
             Some(latest) if latest.state == State::Live => Err(Refusal::NotEmpty),
             Some(latest) if latest.state == State::Sealed && latest.version > sealed.version => {
@@ -254,7 +254,7 @@ impl Objects {
         record: &Record,
         object: &T,
         seal: Option<Seal>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let stream = self.stream_of(record, object)?;
         match self.coordinator.census(&stream, seal).await {
             Some(0) => Ok(()),
@@ -265,7 +265,12 @@ impl Objects {
 
     /// Makes the object live again, as a message was found. The greater version of the record lifts the
     /// seal.
-    async fn revive<T: Object>(&self, key: &RecordKey, sealed: &Record, object: T) -> Answer<()> {
+    async fn revive<T: Object>(
+        &self,
+        key: &RecordKey,
+        sealed: &Record,
+        object: T,
+    ) -> BrokerResult<()> {
         let value = object.with_ending(Ending::No).into_value();
         match self.go_on(key, sealed, State::Live, value).await {
             Ok(_) => Err(Refusal::NotEmpty),
@@ -279,7 +284,7 @@ impl Objects {
         key: &RecordKey,
         record: &Record,
         closes: Closes,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let Some(object) = T::of(&record.value) else { return Ok(()) };
         let stream = self.stream_of(record, object)?;
         match self.coordinator.seal(&stream, seal_of(key, record, closes)).await {
@@ -297,7 +302,7 @@ impl Objects {
         from: &Record,
         state: State,
         value: Value,
-    ) -> Answer<Arc<Record>> {
+    ) -> BrokerResult<Arc<Record>> {
         let changed = self.decide(key, from, state, value).await;
         changed.map_err(|error| crate::broker::refusal_of_change(&error))
     }
@@ -310,7 +315,7 @@ impl Objects {
         from: &Record,
         state: State,
         value: Value,
-    ) -> Answer<Arc<Record>> {
+    ) -> BrokerResult<Arc<Record>> {
         let changed = self.decide(key, from, state, value).await;
         changed.map_err(|error| match error {
             ChangeError::Overtaken => Refusal::PreconditionFailed,
@@ -404,7 +409,7 @@ impl Objects {
         self.catalog.page(Kind::Queue, b"", None, usize::MAX, &keep)
     }
 
-    async fn end_drained(&self, key: &RecordKey, record: &Arc<Record>) -> Answer<()> {
+    async fn end_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
         let Value::Queue(value) = &record.value else { return Ok(()) };
         // Sealed again, as a crash may have come between the write of the record and its seal.
         let seal = seal_of(key, record, Closes::Sends);

@@ -8,7 +8,7 @@ use crate::broker::access::rights::{right_name, right_words};
 use crate::broker::access::users::user_in_path;
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Caller, Page, Refusal};
+use crate::broker::{BrokerResult, Caller, Page, Refusal};
 use crate::protocol::record::{Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl Objects {
         queue: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Grant>> {
+    ) -> BrokerResult<Page<Grant>> {
         self.list_grants_on::<Queue>(by, queue, cursor, limit).await
     }
 
@@ -41,7 +41,7 @@ impl Objects {
         topic: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Grant>> {
+    ) -> BrokerResult<Page<Grant>> {
         self.list_grants_on::<Topic>(by, topic, cursor, limit).await
     }
 
@@ -56,7 +56,7 @@ impl Objects {
         queue: &str,
         username: &str,
         rights: impl IntoIterator<Item = Right>,
-    ) -> Answer<Grant> {
+    ) -> BrokerResult<Grant> {
         self.put_grant_on::<Queue>(by, queue, username, rights).await
     }
 
@@ -70,7 +70,7 @@ impl Objects {
         topic: &str,
         username: &str,
         rights: impl IntoIterator<Item = Right>,
-    ) -> Answer<Grant> {
+    ) -> BrokerResult<Grant> {
         self.put_grant_on::<Topic>(by, topic, username, rights).await
     }
 
@@ -78,7 +78,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn delete_grant(&self, by: &Caller, queue: &str, username: &str) -> Answer<()> {
+    pub async fn delete_grant(&self, by: &Caller, queue: &str, username: &str) -> BrokerResult<()> {
         self.delete_grant_on::<Queue>(by, queue, username).await
     }
 
@@ -86,7 +86,12 @@ impl Objects {
     ///
     /// # Errors
     /// As [`Self::delete_grant`], with `TopicNotFound`.
-    pub async fn delete_topic_grant(&self, by: &Caller, topic: &str, username: &str) -> Answer<()> {
+    pub async fn delete_topic_grant(
+        &self,
+        by: &Caller,
+        topic: &str,
+        username: &str,
+    ) -> BrokerResult<()> {
         self.delete_grant_on::<Topic>(by, topic, username).await
     }
 
@@ -96,7 +101,7 @@ impl Objects {
         name: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Grant>> {
+    ) -> BrokerResult<Page<Grant>> {
         let limit = page_limit(limit)?;
         let admit = |_: &Record, object: &T| self.access.require_owner(by, object);
         let (_, record) = self.object_named(name, admit).await?;
@@ -119,7 +124,7 @@ impl Objects {
         name: &str,
         username: &str,
         rights: impl IntoIterator<Item = Right>,
-    ) -> Answer<Grant> {
+    ) -> BrokerResult<Grant> {
         let key = T::key(name)?;
         let rights = granted(rights, T::RIGHTS, T::WORD)?;
         let grantee_name = grantee_name(by, username)?;
@@ -153,7 +158,7 @@ impl Objects {
         by: &Caller,
         name: &str,
         username: &str,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let key = T::key(name)?;
         let username = grantee_name(by, username)?;
         let mut was_there = false;
@@ -180,7 +185,7 @@ impl Objects {
         Ok(())
     }
 
-    fn grantee(&self, name: &str) -> Answer<Grantee> {
+    fn grantee(&self, name: &str) -> BrokerResult<Grantee> {
         if name == EVERYONE {
             return Ok(Grantee::Everyone);
         }
@@ -213,7 +218,7 @@ fn granted(
     rights: impl IntoIterator<Item = Right>,
     fitting: &[Right],
     kind: &'static str,
-) -> Answer<BTreeSet<Right>> {
+) -> BrokerResult<BTreeSet<Right>> {
     let mut set = BTreeSet::new();
     for (index, right) in rights.into_iter().enumerate() {
         if !fitting.contains(&right) {
@@ -235,7 +240,7 @@ fn grantee_key(name: &str) -> Option<RecordKey> {
 }
 
 /// The grantee's name from the path; `me` is the caller.
-fn grantee_name(by: &Caller, username: &str) -> Answer<String> {
+fn grantee_name(by: &Caller, username: &str) -> BrokerResult<String> {
     match username {
         EVERYONE => Ok(EVERYONE.to_owned()),
         "me" => Ok(by.name.to_string()),

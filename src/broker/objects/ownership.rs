@@ -9,7 +9,7 @@ use crate::base::names::UserName;
 use crate::broker::access::last_admin::administers;
 use crate::broker::access::users::{live, user_key};
 use crate::broker::records::free_draft;
-use crate::broker::{Answer, Caller, Outcome, Refusal, check_if_match};
+use crate::broker::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
 use crate::protocol::record::{Queue, Record, RecordKey, Topic, User};
 
 /// Counting gives up after this many objects whose homes do not answer.
@@ -38,7 +38,7 @@ impl Objects {
         name: &str,
         owned: Owned,
         if_match: Option<&str>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         self.access.user_for(by, name, if_match).await?;
         // Objects of the user that this node does not know yet would be left without an owner.
         if !self.registers.hears_within(REGISTER_TIME).await {
@@ -94,7 +94,7 @@ impl Objects {
         user: &User,
         changed: &Record,
         owned: &Owned,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         if self.count_known(user.id) == 0 {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl Objects {
 
     /// Deletes or transfers what a user owns, object by object; or refuses if it owns anything, as `owned`
     /// says.
-    async fn give_up_objects(&self, user: UserId, owned: &Owned) -> Answer<()> {
+    async fn give_up_objects(&self, user: UserId, owned: &Owned) -> BrokerResult<()> {
         match owned {
             Owned::Refuse => {
                 let count = self.count_owned(user).await?;
@@ -134,7 +134,7 @@ impl Objects {
 
     /// How many queues and topics a user owns. Other nodes may have deleted or transferred those known
     /// here, so the homes of one after another are asked until one is confirmed to exist [R41].
-    async fn count_owned(&self, user: UserId) -> Answer<usize> {
+    async fn count_owned(&self, user: UserId) -> BrokerResult<usize> {
         let (queues, topics) =
             (Queue::owned_by(&self.catalog, user), Topic::owned_by(&self.catalog, user));
         let (mut confirmed, mut silent) = (Ok(()), 0);
@@ -158,7 +158,7 @@ impl Objects {
     }
 
     /// The user that takes over the objects of `from`, if it exists and has room for them.
-    async fn heir(&self, from: UserId, to: &UserName) -> Answer<UserId> {
+    async fn heir(&self, from: UserId, to: &UserName) -> BrokerResult<UserId> {
         let record = self.records.find(&user_key(to), Refusal::UserNotFound).await?;
         let heir = record.user().ok_or(Refusal::UserNotFound)?.id;
         if heir == from {
@@ -169,7 +169,7 @@ impl Objects {
     }
 
     /// Refuses when the heir would own more than a user may.
-    fn require_room(&self, heir: UserId, from: UserId) -> Answer<()> {
+    fn require_room(&self, heir: UserId, from: UserId) -> BrokerResult<()> {
         let queues = self.catalog.count_queues_of(heir) + self.catalog.count_queues_of(from);
         if queues > QUEUES_PER_USER_MAX {
             return Err(Refusal::Quota { what: "queues", limit: QUEUES_PER_USER_MAX });
@@ -181,7 +181,7 @@ impl Objects {
         Ok(())
     }
 
-    async fn delete_all_of<T: Object>(&self, user: UserId) -> Answer<()> {
+    async fn delete_all_of<T: Object>(&self, user: UserId) -> BrokerResult<()> {
         for (key, record) in T::owned_by(&self.catalog, user) {
             self.delete_owned::<T>(&key, &record).await?;
         }
@@ -193,7 +193,7 @@ impl Objects {
         from: UserId,
         heir: UserId,
         heir_name: &UserName,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         for (key, _) in T::owned_by(&self.catalog, from) {
             self.transfer::<T>(&key, from, heir).await?;
             // The heir may have been deleted meanwhile, by a request that did not see this object.

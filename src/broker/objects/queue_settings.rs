@@ -4,7 +4,7 @@
 use super::settings::{self, Setting, numbers};
 use crate::base::limits;
 use crate::base::names::QueueName;
-use crate::broker::{Answer, Difference, Fault, Refusal};
+use crate::broker::{BrokerResult, Difference, Fault, Refusal};
 use crate::protocol::record::{Ordering, QueueConfig};
 
 /// Settings of a queue that were given; what is absent is not asked for.
@@ -81,7 +81,7 @@ impl QueueChange {
     ///
     /// # Errors
     /// `Invalid`.
-    pub(in crate::broker) fn check(&self) -> Answer<()> {
+    pub(in crate::broker) fn check(&self) -> BrokerResult<()> {
         let mut faults = settings::faults(&self.numbers());
         let target = self.dead_letter.as_deref().filter(|name| !name.is_empty());
         if let Some(Err(error)) = target.map(QueueName::parse) {
@@ -94,7 +94,7 @@ impl QueueChange {
     ///
     /// # Errors
     /// `Invalid`.
-    pub(in crate::broker) fn check_fixed(&self, config: &QueueConfig) -> Answer<()> {
+    pub(in crate::broker) fn check_fixed(&self, config: &QueueConfig) -> BrokerResult<()> {
         let fixed = [
             ("replicas", self.replicas.is_some_and(|wanted| wanted != config.replicas)),
             ("ordering", self.ordering.is_some_and(|wanted| wanted != config.ordering)),
@@ -109,7 +109,7 @@ impl QueueChange {
     ///
     /// # Errors
     /// `Invalid`.
-    pub(in crate::broker) fn check_result(&self, config: &QueueConfig) -> Answer<()> {
+    pub(in crate::broker) fn check_result(&self, config: &QueueConfig) -> BrokerResult<()> {
         let mut faults = Vec::new();
         let (delay, retention) = (config.delay_seconds, config.retention_seconds);
         if delay > retention {
@@ -182,6 +182,6 @@ fn ordering_word(ordering: Ordering) -> &'static str {
     }
 }
 
-fn refuse(faults: Vec<Fault>) -> Answer<()> {
+fn refuse(faults: Vec<Fault>) -> BrokerResult<()> {
     if faults.is_empty() { Ok(()) } else { Err(Refusal::Invalid(faults)) }
 }

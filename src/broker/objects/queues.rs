@@ -9,7 +9,7 @@ use crate::base::names::QueueName;
 use crate::base::rules::{Rule, rule_on};
 use crate::broker::access::rights::{queue_name, require_scope};
 use crate::broker::records::Step;
-use crate::broker::{Answer, Caller, Entry, Page, Refusal, check_if_match};
+use crate::broker::{BrokerResult, Caller, Entry, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, Right, State, Value};
 use crate::replication::replica::stream_cell::Side;
@@ -29,7 +29,7 @@ impl Objects {
         by: &Caller,
         name: &str,
         given: QueueChange,
-    ) -> Answer<(bool, Entry<Queue>)> {
+    ) -> BrokerResult<(bool, Entry<Queue>)> {
         let name = queue_name(name)?;
         require_scope(by, Right::Manage)?;
         given.check()?;
@@ -50,7 +50,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`.
-    pub async fn get_queue(&self, by: &Caller, name: &str) -> Answer<Entry<Queue>> {
+    pub async fn get_queue(&self, by: &Caller, name: &str) -> BrokerResult<Entry<Queue>> {
         self.get_object(by, name).await
     }
 
@@ -66,7 +66,7 @@ impl Objects {
         prefix: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Entry<Queue>>> {
+    ) -> BrokerResult<Page<Entry<Queue>>> {
         self.list_objects(by, owner, prefix, cursor, limit)
     }
 
@@ -81,7 +81,7 @@ impl Objects {
         name: &str,
         change: QueueChange,
         if_match: Option<&str>,
-    ) -> Answer<Entry<Queue>> {
+    ) -> BrokerResult<Entry<Queue>> {
         let name = queue_name(name)?;
         change.check()?;
         let (key, related) = (queue_key(&name), named_queue(change.dead_letter.as_deref()));
@@ -116,7 +116,7 @@ impl Objects {
         of: &QueueName,
         owner: UserId,
         target: Option<&str>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let Some(target) = target.filter(|name| !name.is_empty()) else { return Ok(()) };
         let refuse = |message: &str| Err(Refusal::invalid("dead_letter", "unfit", message));
         let mut next = Some(target.to_owned());
@@ -150,7 +150,7 @@ impl Objects {
         by: &Caller,
         given: &QueueChange,
         before: Option<&Arc<Record>>,
-    ) -> Answer<Draft> {
+    ) -> BrokerResult<Draft> {
         if self.catalog.count_queues_of(by.user) >= QUEUES_PER_USER_MAX {
             return Err(Refusal::Quota { what: "queues", limit: QUEUES_PER_USER_MAX });
         }

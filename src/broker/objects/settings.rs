@@ -1,6 +1,6 @@
 //! Numbers among the settings of an object: their bounds, and how they differ from what is wanted.
 
-use crate::broker::{Answer, Difference, Fault, Refusal};
+use crate::broker::{BrokerResult, Difference, Fault, Refusal};
 
 /// One numeric setting of a `C`: the value that a request gives, its bounds, and how to read the present
 /// value.
@@ -42,7 +42,7 @@ pub(in crate::broker) fn faults<C>(settings: &[Setting<C>]) -> Vec<Fault> {
 }
 
 /// Refuses values that are out of bounds.
-pub(in crate::broker) fn check<C>(settings: &[Setting<C>]) -> Answer<()> {
+pub(in crate::broker) fn check<C>(settings: &[Setting<C>]) -> BrokerResult<()> {
     match faults(settings) {
         faults if faults.is_empty() => Ok(()),
         faults => Err(Refusal::Invalid(faults)),

@@ -18,7 +18,9 @@ use crate::broker::access::rights::{queue_name, require_scope};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::{Step, free_draft};
 use crate::broker::refusal::CHANGED;
-use crate::broker::{Answer, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match};
+use crate::broker::{
+    BrokerResult, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match,
+};
 use crate::metadata::Draft;
 use crate::protocol::record::{
     Ending, Filter, Kind, Phase, Record, RecordKey, Right, Start, State, Subscription,
@@ -67,7 +69,7 @@ impl Objects {
         topic: &str,
         name: &str,
         given: &SubscriptionChange,
-    ) -> Answer<(bool, Entry<Subscription>)> {
+    ) -> BrokerResult<(bool, Entry<Subscription>)> {
         let [topic_key, key] = subscription_keys(topic, name)?;
         require_scope(by, Right::Subscribe)?;
         given.check()?;
@@ -126,7 +128,7 @@ impl Objects {
         by: &Caller,
         topic: &str,
         name: &str,
-    ) -> Answer<Entry<Subscription>> {
+    ) -> BrokerResult<Entry<Subscription>> {
         let found = self.subscription_named(topic, name, |it| self.require_seen(by, it)).await?;
         entry(name, self.started(&found.key, found.record).await?)
     }
@@ -142,7 +144,7 @@ impl Objects {
         topic: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Entry<Subscription>>> {
+    ) -> BrokerResult<Page<Entry<Subscription>>> {
         let limit = page_limit(limit)?;
         let (_, topic_record) = self.object_named::<Topic>(topic, |_, _| Ok(())).await?;
         let parts: [&[u8]; 2] = [b"subscriptions", &topic_record.generation.0];
@@ -178,7 +180,7 @@ impl Objects {
         name: &str,
         change: &SubscriptionChange,
         if_match: Option<&str>,
-    ) -> Answer<Entry<Subscription>> {
+    ) -> BrokerResult<Entry<Subscription>> {
         change.check()?;
         let admit = |found: &Found| {
             self.require_creator(by, &found.record)?;
@@ -226,7 +228,7 @@ impl Objects {
         topic: &str,
         name: &str,
         if_match: Option<&str>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let admit = |found: &Found| {
             self.require_seen(by, found)?;
             check_if_match(if_match, &found.record)
@@ -285,15 +287,15 @@ impl Objects {
         &self,
         topic: &str,
         name: &str,
-        admit: impl Fn(&Found) -> Answer<()> + Sync,
-    ) -> Answer<Found> {
+        admit: impl Fn(&Found) -> BrokerResult<()> + Sync,
+    ) -> BrokerResult<Found> {
         let keys = subscription_keys(topic, name)?;
         let judge = || self.known_subscription(&keys).and_then(|it| admit(&it).map(|()| it));
         self.records.look_up(&keys, judge).await
     }
 
     /// A live subscription by this node's copies of its topic's record and its own.
-    pub(crate) fn known_subscription(&self, [topic, key]: &[RecordKey; 2]) -> Answer<Found> {
+    pub(crate) fn known_subscription(&self, [topic, key]: &[RecordKey; 2]) -> BrokerResult<Found> {
         let topic = self.catalog.live(topic).ok_or(Refusal::TopicNotFound)?;
         let record = self.catalog.live(key).filter(|it| reads(it, &topic));
         let record = record.ok_or(Refusal::SubscriptionNotFound)?;
@@ -307,7 +309,7 @@ impl Objects {
         topic: &Topic,
         latest: &Record,
         given: &SubscriptionChange,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let taken = Refusal::NameTaken { what: "subscription" };
         let Some(subscription) = latest.subscription() else { return Err(taken) };
         if !self.access.may_act_for(by, subscription.owner) {
@@ -326,7 +328,7 @@ impl Objects {
         topic_record: &Record,
         topic: &Topic,
         given: &SubscriptionChange,
-    ) -> Answer<Draft> {
+    ) -> BrokerResult<Draft> {
         self.access.require(by, topic, Right::Subscribe)?;
         let deliver_to = match &given.deliver_to {
             Some(name) => Some(self.target(by, name)?),
@@ -356,7 +358,7 @@ impl Objects {
 
     /// The queue that a new subscription delivers into. It is named by its generation, so a later queue of
     /// that name gets nothing [F17].
-    fn target(&self, by: &Caller, name: &str) -> Answer<Target> {
+    fn target(&self, by: &Caller, name: &str) -> BrokerResult<Target> {
         let record = self.catalog.queue(&queue_name(name)?).ok_or(Refusal::QueueNotFound)?;
         let queue = record.queue().ok_or(Refusal::QueueNotFound)?;
         self.access.require(by, queue, Right::Send)?;
@@ -367,7 +369,7 @@ impl Objects {
     }
 
     /// Checks that the dead-letter queue belongs to the subscription's creator.
-    fn require_dead_letter(&self, owner: UserId, name: Option<&str>) -> Answer<()> {
+    fn require_dead_letter(&self, owner: UserId, name: Option<&str>) -> BrokerResult<()> {
         let Some(name) = name else { return Ok(()) };
         let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
         let queue = record.as_ref().and_then(|record| record.queue());
@@ -380,7 +382,7 @@ impl Objects {
 
     /// The creator may see and delete its own subscriptions, the topic's owner all of them. An API key
     /// needs the scope `subscribe` for the former and `manage` for the latter.
-    fn require_seen(&self, by: &Caller, found: &Found) -> Answer<()> {
+    fn require_seen(&self, by: &Caller, found: &Found) -> BrokerResult<()> {
         let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
         let topic = found.topic.topic().ok_or(Refusal::TopicNotFound)?;
         if self.access.may_act_for(by, topic.owner) && require_scope(by, Right::Manage).is_ok() {
@@ -389,7 +391,7 @@ impl Objects {
         self.require_creator_of(by, subscription)
     }
 
-    fn require_creator(&self, by: &Caller, record: &Record) -> Answer<()> {
+    fn require_creator(&self, by: &Caller, record: &Record) -> BrokerResult<()> {
         let subscription = record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
         self.require_creator_of(by, subscription)
     }
@@ -398,7 +400,7 @@ impl Objects {
         &self,
         by: &Caller,
         subscription: &Subscription,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         require_scope(by, Right::Subscribe)?;
         if self.access.may_act_for(by, subscription.owner) {
             return Ok(());
@@ -424,21 +426,21 @@ fn draft(generation: Generation, state: State, subscription: Subscription) -> Dr
 fn live_subscription(
     latest: Option<&Arc<Record>>,
     generation: Generation,
-) -> Answer<(&Arc<Record>, &Subscription)> {
+) -> BrokerResult<(&Arc<Record>, &Subscription)> {
     let latest = latest.filter(|it| it.generation == generation);
     let latest = latest.ok_or(Refusal::SubscriptionNotFound)?;
     Ok((latest, latest.subscription().ok_or(Refusal::SubscriptionNotFound)?))
 }
 
 /// The keys of a topic and of its subscription, from their names in the path.
-pub(crate) fn subscription_keys(topic: &str, name: &str) -> Answer<[RecordKey; 2]> {
+pub(crate) fn subscription_keys(topic: &str, name: &str) -> BrokerResult<[RecordKey; 2]> {
     let topic_key = Topic::key(topic)?;
     SubscriptionName::parse(name)
         .map_err(|e| Refusal::invalid("path.subscription", "name", e.to_string()))?;
     Ok([topic_key, RecordKey::subscription(topic, name)])
 }
 
-fn entry(name: &str, record: Arc<Record>) -> Answer<Entry<Subscription>> {
+fn entry(name: &str, record: Arc<Record>) -> BrokerResult<Entry<Subscription>> {
     let value = record.subscription().ok_or(Refusal::SubscriptionNotFound)?.clone();
     Ok(Entry { name: name.to_owned(), record, value })
 }

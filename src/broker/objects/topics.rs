@@ -10,7 +10,7 @@ use crate::base::limits::{
 };
 use crate::broker::access::rights::require_scope;
 use crate::broker::records::Step;
-use crate::broker::{Answer, Caller, Entry, Messages, Page, Refusal, check_if_match};
+use crate::broker::{BrokerResult, Caller, Entry, Messages, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{Ending, Record, Right, State, Topic, TopicConfig, Value};
 use crate::security::DataKey;
@@ -53,7 +53,7 @@ impl Objects {
         by: &Caller,
         name: &str,
         given: TopicChange,
-    ) -> Answer<(bool, Entry<Topic>)> {
+    ) -> BrokerResult<(bool, Entry<Topic>)> {
         let key = Topic::key(name)?;
         require_scope(by, Right::Manage)?;
         given.check()?;
@@ -65,7 +65,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
-    pub async fn get_topic(&self, by: &Caller, name: &str) -> Answer<Entry<Topic>> {
+    pub async fn get_topic(&self, by: &Caller, name: &str) -> BrokerResult<Entry<Topic>> {
         self.get_object(by, name).await
     }
 
@@ -81,7 +81,7 @@ impl Objects {
         prefix: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> Answer<Page<Entry<Topic>>> {
+    ) -> BrokerResult<Page<Entry<Topic>>> {
         self.list_objects(by, owner, prefix, cursor, limit)
     }
 
@@ -96,7 +96,7 @@ impl Objects {
         name: &str,
         change: TopicChange,
         if_match: Option<&str>,
-    ) -> Answer<Entry<Topic>> {
+    ) -> BrokerResult<Entry<Topic>> {
         let key = Topic::key(name)?;
         change.check()?;
         let mut changed = false;
@@ -134,7 +134,7 @@ impl Objects {
         name: &str,
         only_empty: bool,
         if_match: Option<&str>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let messages = if only_empty { Messages::Refuse } else { Messages::Discard };
         self.delete_object::<Topic>(by, name, messages, if_match).await.map(|_| ())
     }
@@ -146,7 +146,7 @@ impl Objects {
         all.iter().filter(|(_, record)| record.state == State::Live).count()
     }
 
-    fn new_topic(&self, by: &Caller, given: &TopicChange) -> Answer<Draft> {
+    fn new_topic(&self, by: &Caller, given: &TopicChange) -> BrokerResult<Draft> {
         if self.catalog.count_topics_of(by.user) >= TOPICS_PER_USER_MAX {
             return Err(Refusal::Quota { what: "topics", limit: TOPICS_PER_USER_MAX });
         }
@@ -177,7 +177,7 @@ impl TopicChange {
         ]
     }
 
-    fn check(&self) -> Answer<()> {
+    fn check(&self) -> BrokerResult<()> {
         settings::check(&self.settings())
     }
 

@@ -70,7 +70,7 @@ async fn records_are_compared_once_when_they_stay_apart() {
 
 /// The new node was no member when alice was deleted, so it was not asked before her name was forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f28_who_becomes_a_member_lets_go_of_a_user_that_the_others_have_forgotten() {
+async fn f28_a_new_member_drops_a_user_that_the_others_have_forgotten() {
     let nodes = Nodes::default();
     let members = MEMBERS.map(|node| nodes.start(node));
     let newcomer = nodes.start(NEWCOMER);

@@ -61,11 +61,11 @@ fn before(boot: Boot) -> Option<Boot> {
 
 /// The ended boots that the replicas are to forget: those of which some replica still remembers numbers.
 #[must_use]
-pub fn farewell(road: CopyPath, ended: &BTreeMap<NodeId, Boot>, told: &[Lives]) -> DotSet {
+pub fn farewell(route: CopyPath, ended: &BTreeMap<NodeId, Boot>, told: &[Lives]) -> DotSet {
     let mut over = DotSet::new();
     for (node, boot) in ended {
         if told.iter().any(|lives| lives.get(node).is_some_and(|it| it.first <= *boot)) {
-            over.end(Origin { road, node: *node, boot: *boot });
+            over.end(Origin { route, node: *node, boot: *boot });
         }
     }
     over
@@ -74,18 +74,18 @@ pub fn farewell(road: CopyPath, ended: &BTreeMap<NodeId, Boot>, told: &[Lives]) 
 impl Stream {
     /// What this replica remembers of the nodes' boots; `None` when it cannot tell.
     #[must_use]
-    pub fn lives(&self, road: CopyPath) -> Option<Lives> {
+    pub fn lives(&self, route: CopyPath) -> Option<Lives> {
         if self.is_suspect {
             return None;
         }
         let mut lives = Lives::new();
-        for Origin { node, boot, .. } in self.context.origins().filter(|it| it.road == road) {
+        for Origin { node, boot, .. } in self.context.origins().filter(|it| it.route == route) {
             // Rising by node and boot.
             let new = Remembered { first: boot, last: boot, open: None };
             lives.entry(node).or_insert(new).last = boot;
         }
         for reader in self.readers.values() {
-            for Origin { node, boot, .. } in reader.open.origins().filter(|it| it.road == road) {
+            for Origin { node, boot, .. } in reader.open.origins().filter(|it| it.route == route) {
                 if let Some(known) = lives.get_mut(&node) {
                     known.open = Some(known.open.map_or(boot, |open| open.min(boot)));
                 }
@@ -103,7 +103,7 @@ impl Stream {
     /// How many boots could be ended, as far as this replica can tell.
     #[must_use]
     pub fn count_ended_lives(&self) -> usize {
-        let minted = || self.context.origins().filter(|origin| origin.road.is_none());
+        let minted = || self.context.origins().filter(|origin| origin.route.is_none());
         // Usually only one boot of each node is remembered, and none can be ended.
         if minted().count() <= minted().map(|it| it.node).collect::<BTreeSet<_>>().len() {
             return 0;
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(last(&ended(&[lives(1, 1, None)])), None);
         let told = [slow, whole];
         let over = farewell(None, &ended(&told), &told);
-        assert!(over.is_over(Origin { road: None, node: NodeId(1), boot: Boot(6) }));
+        assert!(over.is_over(Origin { route: None, node: NodeId(1), boot: Boot(6) }));
         // All replicas have forgotten these boots.
         let told = [lives(7, 9, None), lives(7, 8, None)];
         assert_eq!(last(&ended(&told)), Some(7));

@@ -50,7 +50,7 @@ impl Stream {
     #[must_use]
     pub fn journey(&self, id: SubscriptionId) -> Option<Journey> {
         let reader = self.readers.get(&id).filter(|_| !self.is_suspect)?;
-        let minted = self.context.origins().filter(|origin| origin.road.is_none());
+        let minted = self.context.origins().filter(|origin| origin.route.is_none());
         let progress = |origin: Origin| {
             let seen = self.context.high(origin.node, origin.boot);
             ((origin.node, origin.boot), Progress { seen, open: reader.open.low(origin) })

@@ -53,7 +53,7 @@ impl Stream {
 
     /// Never draws a number up to this one: other replicas have it in their contexts already [R14].
     pub fn mint_above(&mut self, number: u64) -> Vec<Change> {
-        let origin = Origin { road: None, node: self.me, boot: self.boot };
+        let origin = Origin { route: None, node: self.me, boot: self.boot };
         self.context.insert_range(origin, self.minted() + 1, number);
         vec![Change::PutMeta]
     }

@@ -62,15 +62,15 @@ impl Maintenance {
     pub async fn end_lives_of_copies(&self, link: &Link) -> Option<()> {
         let source = ended(&self.lives_at_all(&link.source, None).await?);
         // The target is asked after the source: what was copied before is there by now.
-        let road = Some((link.id, 1));
-        let told = self.lives_at_all(&link.target, road).await?;
-        self.close(&link.target, farewell(road, &ended_copies(&source, &told), &told)).await;
+        let route = Some((link.id, 1));
+        let told = self.lives_at_all(&link.target, route).await?;
+        self.close(&link.target, farewell(route, &ended_copies(&source, &told), &told)).await;
         Some(())
     }
 
-    async fn lives_at_all(&self, stream: &StreamRef, road: CopyPath) -> Option<Vec<Lives>> {
+    async fn lives_at_all(&self, stream: &StreamRef, route: CopyPath) -> Option<Vec<Lives>> {
         let answers =
-            self.repairer.ask_every(stream, RepairRequest::Lives(stream.generation, road)).await?;
+            self.repairer.ask_every(stream, RepairRequest::Lives(stream.generation, route)).await?;
         let lives = |(_, answer)| match answer {
             RepairAnswer::Lives(lives) => Some(lives),
             _ => None,
@@ -98,8 +98,8 @@ impl Maintenance {
             told.push((node, journey));
         }
         // The target is asked after the source: what was copied before is there by now.
-        let road = Some((link.id, 1));
-        let origin = |((node, boot), below)| (Origin { road, node, boot }, below);
+        let route = Some((link.id, 1));
+        let origin = |((node, boot), below)| (Origin { route, node, boot }, below);
         let below: Vec<(Origin, u64)> = done_below(&told).into_iter().map(origin).collect();
         let request = RepairRequest::Gaps(link.target.generation, below.clone());
         let answers = self.repairer.ask_every(&link.target, request).await?;

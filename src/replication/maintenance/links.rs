@@ -296,12 +296,12 @@ impl Maintenance {
             }
         };
         let plain = content.to_bytes();
-        let road = if rule_on(Rule::CopiesAreNamedBySource) {
+        let route = if rule_on(Rule::CopiesAreNamedBySource) {
             link.id
         } else {
             LinkId(self.coordinator.rng().bytes())
         };
-        let dot = source.dot.copied_by(road, hop, &source.content_mac);
+        let dot = source.dot.copied_by(route, hop, &source.content_mac);
         // Only a keyed copy names its original: the dot of a numbered one tells it.
         let original = dot.key().map(|_| {
             let (stream, reader) = (link.source.generation, link.reader);

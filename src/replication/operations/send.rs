@@ -197,11 +197,11 @@ impl Operations {
         }
         // The dispatcher keeps the order of a group [F25].
         let is_grouped = messages.iter().any(|message| message.content.group.is_some());
-        let road = match is_grouped {
+        let route = match is_grouped {
             true => self.coordinator.to_dispatcher(stream),
             false => self.coordinator.to_replica(stream),
         };
-        if let Route::There(nodes) = road {
+        if let Route::There(nodes) = route {
             match self.hand_on_store(nodes, stream, sender, &messages, all_copies).await {
                 Ok(stored) => return stored,
                 // Their copies may be damaged, or their disks full: this replica takes over.

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_is_woken_by_the_last_that_is_needed() {
+    async fn the_last_needed_answer_wakes_the_waiter() {
         let (answers, mut answered) = answers(2);
         let waits = tokio::spawn(async move { answered.next().await.len() });
         for node in 1..=2 {

@@ -54,7 +54,7 @@ impl BatchedCall {
 
     /// The queue that it joins: its stream, and whether it is a Store. Stores have queues of their own, as a
     /// batch of them is merged into one Store.
-    fn road(&self) -> Option<(Generation, bool)> {
+    fn route(&self) -> Option<(Generation, bool)> {
         match &*self.request {
             Request::Store(op) => Some((op.header.stream, true)),
             Request::Lease(op) => Some((op.header.stream, false)),
@@ -137,7 +137,8 @@ impl Roads {
     /// Whether a queue takes one more request. It always does when nothing waits for that replica.
     fn has_room(&self, to: To, bytes: usize) -> bool {
         let waiting = self.waiting_bytes.get(&to.0).copied().unwrap_or(0);
-        let is_long = self.roads.get(&to).is_some_and(|road| road.waiting.len() >= CALLS_DATA_MAX);
+        let is_long =
+            self.roads.get(&to).is_some_and(|route| route.waiting.len() >= CALLS_DATA_MAX);
         !is_long && (waiting == 0 || waiting + bytes <= CARRIED_WAITING_BYTES_MAX)
     }
 }
@@ -150,7 +151,7 @@ impl Batcher {
         (node, peer): (NodeId, Arc<dyn Peer>),
         parcel: BatchedCall,
     ) {
-        let Some((stream, is_store)) = parcel.road() else { return };
+        let Some((stream, is_store)) = parcel.route() else { return };
         let to = (node, stream, is_store);
         if !self.put(to, parcel) {
             return;
@@ -181,10 +182,10 @@ impl Batcher {
             return false;
         }
         *roads.waiting_bytes.entry(to.0).or_default() += bytes;
-        let road = roads.roads.entry(to).or_default();
-        road.waiting.push_back(parcel);
-        let is_short = road.couriers < COURIERS_MAX;
-        road.couriers += usize::from(is_short);
+        let route = roads.roads.entry(to).or_default();
+        route.waiting.push_back(parcel);
+        let is_short = route.couriers < COURIERS_MAX;
+        route.couriers += usize::from(is_short);
         is_short
     }
 
@@ -192,24 +193,24 @@ impl Batcher {
     fn take(&self, to: To) -> Vec<BatchedCall> {
         let mut guard = self.roads();
         let Roads { roads, waiting_bytes } = &mut *guard;
-        let Some(road) = roads.get_mut(&to) else { return Vec::new() };
+        let Some(route) = roads.get_mut(&to) else { return Vec::new() };
         let mut taken: Vec<BatchedCall> = Vec::new();
         let (mut messages, mut bytes) = (0, 0);
-        while let Some(next) = road.waiting.front() {
+        while let Some(next) = route.waiting.front() {
             let (more, weight) = next.size();
             (messages, bytes) = (messages + more, bytes + weight);
             let is_full = messages > CARRIED_MESSAGES_MAX || bytes > CARRIED_BYTES_MAX;
             if !taken.first().is_none_or(|first| !is_full && first.fits(next)) {
                 break;
             }
-            taken.extend(road.waiting.pop_front());
+            taken.extend(route.waiting.pop_front());
             if let Some(waiting) = waiting_bytes.get_mut(&to.0) {
                 *waiting -= weight;
             }
         }
         if taken.is_empty() {
-            road.couriers -= 1;
-            if road.couriers == 0 {
+            route.couriers -= 1;
+            if route.couriers == 0 {
                 roads.remove(&to);
             }
         }

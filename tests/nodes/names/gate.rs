@@ -25,7 +25,7 @@ const TESTS: [Mutant; 8] = [
     ),
     (
         Rule::WaitersAreJudgedAgain,
-        "rules::r45_h54_who_logs_out_elsewhere_gets_nothing_by_an_earlier_wait",
+        "rules::r45_h54_a_waiting_receive_gets_nothing_after_a_logout_at_another_node",
     ),
 ];
 

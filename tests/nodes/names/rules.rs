@@ -148,7 +148,7 @@ async fn r43_h52_grants_given_and_taken_through_all_nodes_at_once_all_count() {
 
 /// [H54] The session ends while its receive request waits, and then a message comes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r45_h54_who_logs_out_elsewhere_gets_nothing_by_an_earlier_wait() {
+async fn r45_h54_a_waiting_receive_gets_nothing_after_a_logout_at_another_node() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let (token, other) = (cluster.token(0, "ana").await, cluster.token(1, "ana").await);
@@ -171,7 +171,7 @@ async fn r45_h54_who_logs_out_elsewhere_gets_nothing_by_an_earlier_wait() {
 /// Each finds the other administrator there when it begins: if it did not look again once its change is
 /// decided, none would be left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_administrators_who_remove_each_other_through_two_nodes_leave_one() {
+async fn mutual_removal_of_two_administrators_through_two_nodes_leaves_one() {
     let (cluster, names) = (Cluster::start().await, ["ana", "eva"]);
     cluster.register(0, names[0]).await;
     cluster.register(1, names[1]).await;

@@ -48,7 +48,7 @@ async fn r26_what_is_settled_elsewhere_hides_nothing_behind_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_beside_a_message_that_is_out_elsewhere_looks_again() {
+async fn a_waiting_receive_rechecks_a_message_leased_through_another_node() {
     let (three, away, _, _) = back_again().await;
     let listening = three.listening_at(away).await;
     // The holder may give the message back without this node hearing of it.

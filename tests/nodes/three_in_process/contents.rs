@@ -36,7 +36,7 @@ async fn r11_the_losing_content_of_a_key_is_never_delivered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_a_mismatch_that_a_majority_tells_is_certain_whoever_is_away() {
+async fn f1_a_mismatch_reported_by_a_majority_is_certain_with_any_replica_away() {
     let three = Three::start().await;
     three.kill(2);
     let stored = three.send_at(0, keyed("k", "yes"), false).await;
@@ -46,7 +46,7 @@ async fn f1_a_mismatch_that_a_majority_tells_is_certain_whoever_is_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_who_has_the_losing_content_of_a_key_takes_the_other() {
+async fn f1_a_replica_with_the_losing_content_of_a_key_takes_the_winning_one() {
     let three = raced().await;
     three.catch_up(2, 0).await;
     let digests = three.digests().await;
@@ -63,7 +63,7 @@ async fn f1_who_has_the_losing_content_of_a_key_takes_the_other() {
 
 /// Node 2 has missed that the first message was settled and that another was sent by its key since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_who_removes_a_message_by_its_name_removes_the_one_that_is_there() {
+async fn f1_removal_by_id_removes_the_current_message_of_a_reused_key() {
     let three = Three::remembering(3, 0).await;
     let id = MessageId::Keyed(keyed("k", "one").named.unwrap());
     three.send_at(0, keyed("k", "one"), true).await;

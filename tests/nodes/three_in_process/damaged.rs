@@ -12,7 +12,7 @@ use tertulia::store::Table;
 /// Two of three replicas have granted a lease, and one of them loses the record of that. With the third,
 /// which was away, it would be a majority that does not know the lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_who_has_lost_what_it_granted_has_no_vote_before_it_has_copied_that() {
+async fn r8_a_replica_that_lost_its_grants_votes_only_after_copying_them() {
     let three = Three::start().await;
     let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
     three.send_at(a, Outgoing::plain(content("one")), true).await;

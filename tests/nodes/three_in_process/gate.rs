@@ -4,29 +4,35 @@ use crate::common::gate::{Mutant, are_told, catch};
 use tertulia::base::rules::Rule;
 
 const TESTS: [Mutant; 16] = [
-    (Rule::OnlyReplicasVote, "r1_who_answers_in_the_place_of_a_member_has_no_vote"),
+    (Rule::OnlyReplicasVote, "r1_a_node_answering_in_place_of_a_member_has_no_vote"),
     (
         Rule::DamagedDoNotVote,
-        "damaged::r8_who_has_lost_what_it_granted_has_no_vote_before_it_has_copied_that",
+        "damaged::r8_a_replica_that_lost_its_grants_votes_only_after_copying_them",
     ),
     (
         Rule::NumbersComeFromTheirNode,
-        "numbers::r14_who_knows_numbers_that_were_never_drawn_has_no_vote_on_them",
+        "numbers::r14_a_replica_that_claims_undrawn_numbers_has_no_vote_on_them",
     ),
     (
         Rule::FormerReplicasStartAnew,
         "membership::r15_r10_what_a_node_no_longer_keeps_is_gone_and_no_number_comes_twice",
     ),
-    (Rule::LateLeasesAreDropped, "r20_a_lease_that_ran_out_on_its_way_to_the_door_is_nobodys"),
-    (Rule::UnheardGrantsGoBack, "r25_leases_whose_answer_never_reached_the_door_are_withdrawn"),
+    (
+        Rule::LateLeasesAreDropped,
+        "r20_a_lease_that_expires_on_its_way_to_the_entry_node_is_not_handed_out",
+    ),
+    (
+        Rule::UnheardGrantsGoBack,
+        "r25_leases_are_withdrawn_if_the_answer_never_reaches_the_entry_node",
+    ),
     (Rule::EmptyNeedsMajority, "r26_empty_means_that_a_majority_has_nothing"),
     (
         Rule::KeyedPublishSeesAllReaders,
-        "topics::r36_a_keyed_publish_reaches_who_subscribed_while_its_coordinator_was_away",
+        "topics::r36_a_keyed_publish_reaches_a_subscription_that_its_coordinator_missed",
     ),
     (
         Rule::OnlyReplicasGiveEvidence,
-        "membership::r1_f15_who_is_no_replica_of_a_stream_neither_votes_nor_gives_evidence",
+        "membership::r1_f15_a_node_that_is_no_replica_neither_votes_nor_gives_evidence",
     ),
     (Rule::UnseenIsNotSettled, "f23_an_ack_of_a_keyed_message_that_never_came_is_not_counted"),
     (
@@ -38,7 +44,7 @@ const TESTS: [Mutant; 16] = [
     (Rule::CopiesAreNamedBySource, "topics::f17_a_copy_that_another_node_makes_again_is_the_same"),
     (
         Rule::OlderRecordsDoNotAct,
-        "records::f20_who_knows_an_older_record_does_not_act_for_who_knows_a_newer",
+        "records::f20_a_node_with_an_older_record_does_not_act_on_a_request_with_a_newer_one",
     ),
     (Rule::OnlyKnownStreamsAreKept, "records::r40_h49_nothing_is_kept_of_what_no_record_knows"),
 ];

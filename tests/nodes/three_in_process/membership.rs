@@ -18,7 +18,7 @@ fn minted_by(node: usize) -> Dot {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_f15_who_is_no_replica_of_a_stream_neither_votes_nor_gives_evidence() {
+async fn r1_f15_a_node_that_is_no_replica_neither_votes_nor_gives_evidence() {
     let five = Three::of(5).await;
     let (replicas, rest) = five.sides();
     let (replica, gateway) = (replicas[0], rest[0]);
@@ -95,7 +95,7 @@ async fn r1_nothing_is_taken_from_a_node_that_does_not_replicate_a_stream() {
 /// A member that rested is back: the others may have forgotten keys since, but no numbers. A topic may have
 /// given its messages to readers that came later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r15_f1_who_is_back_keeps_the_messages_with_numbers_and_copies_the_others() {
+async fn r15_f1_a_returning_replica_keeps_numbered_messages_and_copies_the_others() {
     let three = Three::start().await;
     let (plain, other) = (sent_at(&three, 0).await, sent_at(&three, 0).await);
     let stored = three.send_at(0, keyed("key", "under a key"), true).await;

@@ -10,7 +10,7 @@ use tertulia::replication::operations::send::{Outgoing, Stored};
 /// By a bug, or a forged message, two nodes believe that they know a thousand messages that node 0 has not
 /// sent yet [H15].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r14_who_knows_numbers_that_were_never_drawn_has_no_vote_on_them() {
+async fn r14_a_replica_that_claims_undrawn_numbers_has_no_vote_on_them() {
     let three = Three::start().await;
     three.send("before", true).await;
     for node in [1, 2] {

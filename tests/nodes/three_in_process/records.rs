@@ -8,7 +8,7 @@ use tertulia::replication::operations::send::Stored;
 
 /// A deletion was begun and refused: the record that lifts its seal has not reached all nodes yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f20_who_knows_an_older_record_does_not_act_for_who_knows_a_newer() {
+async fn f20_a_node_with_an_older_record_does_not_act_on_a_request_with_a_newer_one() {
     let five = Three::of(5).await;
     let (replicas, others) = five.sides();
     for node in replicas.iter().copied() {

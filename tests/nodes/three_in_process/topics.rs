@@ -14,7 +14,7 @@ const NEW: SubscriptionId = SubscriptionId([2; 16]);
 /// would keep the message for OLD alone, the others would refuse it, and its copy would spread by repair.
 /// The repeated publish would then count as known, and never reach NEW.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r36_a_keyed_publish_reaches_who_subscribed_while_its_coordinator_was_away() {
+async fn r36_a_keyed_publish_reaches_a_subscription_that_its_coordinator_missed() {
     let three = Three::topic().await;
     three.put_set_at(0, 1, &[OLD]).await;
     three.kill(0);

@@ -250,7 +250,7 @@ async fn sessions_are_listed_to_their_owner_alone() {
 }
 
 #[tokio::test]
-async fn who_may_end_a_session() {
+async fn ending_a_session_needs_permission() {
     let broker = broker();
     let root = user(&broker, "root").await;
     user(&broker, "ana").await;
@@ -406,7 +406,7 @@ fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
 }
 
 #[tokio::test]
-async fn who_guesses_many_at_once_learns_no_more_than_one_by_one() {
+async fn concurrent_password_guesses_reveal_no_more_than_sequential_ones() {
     let broker = broker();
     user(&broker, "ana").await;
     let guesses = (0..30).map(|_| fail(&broker, "ana", HERE));

@@ -20,7 +20,12 @@ fn disabled(yes: bool) -> UserPatch {
     UserPatch { disabled: Some(yes), ..UserPatch::default() }
 }
 
-async fn update(broker: &Broker, by: &Caller, name: &str, patch: UserPatch) -> Answer<Entry<User>> {
+async fn update(
+    broker: &Broker,
+    by: &Caller,
+    name: &str,
+    patch: UserPatch,
+) -> BrokerResult<Entry<User>> {
     broker.access.update_user(by, name, patch, None).await
 }
 
@@ -38,7 +43,7 @@ async fn the_first_user_administers_and_the_second_does_not() {
 }
 
 #[tokio::test]
-async fn of_users_who_come_first_at_once_one_administers() {
+async fn one_of_several_concurrent_first_users_becomes_administrator() {
     let broker = broker();
     let made = join_all((0..8).map(|n| {
         let broker = &broker;
@@ -51,7 +56,7 @@ async fn of_users_who_come_first_at_once_one_administers() {
 }
 
 #[tokio::test]
-async fn a_crown_that_a_crash_left_unfinished_is_finished() {
+async fn a_promotion_to_first_administrator_is_finished_after_a_crash() {
     let broker = broker();
     let name = UserName::parse("ana").unwrap();
     broker.access.create_user(&name, PASSWORD, false).await.unwrap();
@@ -64,7 +69,7 @@ async fn a_crown_that_a_crash_left_unfinished_is_finished() {
 }
 
 #[tokio::test]
-async fn the_oldest_user_whom_a_crash_left_uncrowned_is_crowned_by_the_sweep() {
+async fn the_sweep_makes_the_oldest_user_administrator_after_a_crash() {
     let (broker, clock) =
         broker_with(BrokerSettings { registration_open: true, admin_configured: false });
     for name in ["zoe", "ana"] {
@@ -301,7 +306,7 @@ async fn the_last_administrator_stays() {
 }
 
 #[tokio::test]
-async fn administrators_who_remove_each_other_at_once_leave_one() {
+async fn concurrent_mutual_removal_of_administrators_leaves_one() {
     for way in 0..3 {
         let broker = broker();
         let root = user(&broker, "root").await;

@@ -16,7 +16,7 @@ async fn send(
     by: &Caller,
     messages: Vec<OutgoingMessage>,
     key: Option<&str>,
-) -> Answer<Vec<SendStatus>> {
+) -> BrokerResult<Vec<SendStatus>> {
     let sent = broker.messages.send(by, "q", messages, Durability::Quorum, key).await?;
     Ok(sent.into_iter().map(|result| result.status).collect())
 }

@@ -161,7 +161,7 @@ async fn any_right_lets_see_and_none_does_not() {
 }
 
 #[tokio::test]
-async fn settings_change_by_who_manages_and_replicas_do_not() {
+async fn changing_settings_needs_the_manage_right_and_the_replica_count_is_fixed() {
     let (broker, _, ana, eva) = scene().await;
     let (_, made) = broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let update = |by, change| broker.objects.update_queue(by, "q", change, None);
@@ -284,7 +284,7 @@ async fn a_user_has_at_most_10000_queues() {
 }
 
 #[tokio::test]
-async fn a_queue_of_an_owner_who_is_gone_is_not_made() {
+async fn a_queue_is_not_created_for_a_deleted_owner() {
     let (broker, _, ana, _) = scene().await;
     broker.objects.delete_user(&ana, "me", crate::broker::Owned::Refuse, None).await.unwrap();
     let refused = broker.objects.put_queue(&ana, "q", QueueChange::default()).await;

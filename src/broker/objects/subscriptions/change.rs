@@ -41,7 +41,7 @@ impl SubscriptionChange {
         ]
     }
 
-    pub(super) fn check(&self) -> Answer<()> {
+    pub(super) fn check(&self) -> BrokerResult<()> {
         settings::check(&self.settings())?;
         let mut faults = Vec::new();
         if let Some(Err(error)) = self.filter.as_ref().map(Filter::check) {
@@ -65,7 +65,7 @@ impl SubscriptionChange {
     }
 
     /// The settings after the change.
-    pub(super) fn over(&self, config: &SubscriptionConfig) -> Answer<SubscriptionConfig> {
+    pub(super) fn over(&self, config: &SubscriptionConfig) -> BrokerResult<SubscriptionConfig> {
         let dead_letter = match self.dead_letter.as_deref() {
             None => config.dead_letter.clone(),
             Some("") => None,
@@ -88,7 +88,7 @@ impl SubscriptionChange {
     }
 
     /// Refuses to change a fixed setting.
-    pub(super) fn check_fixed(&self, subscription: &Subscription) -> Answer<()> {
+    pub(super) fn check_fixed(&self, subscription: &Subscription) -> BrokerResult<()> {
         match self.fixed_differences(subscription).first() {
             Some(Difference { field, .. }) => {
                 let message = format!("`{field}` is fixed once the subscription exists");

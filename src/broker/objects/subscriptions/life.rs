@@ -12,7 +12,7 @@ impl Objects {
         &self,
         key: &RecordKey,
         record: Arc<Record>,
-    ) -> Answer<Arc<Record>> {
+    ) -> BrokerResult<Arc<Record>> {
         match record.subscription() {
             Some(subscription) if subscription.phase == Phase::Starting => {
                 self.start_reading(key, &record).await
@@ -23,14 +23,14 @@ impl Objects {
 
     /// Ends the subscriptions that read a topic, or deliver into a queue, that is sealed and about to be
     /// freed.
-    pub(in crate::broker) async fn end_dependents(&self, stream: Generation) -> Answer<()> {
+    pub(in crate::broker) async fn end_dependents(&self, stream: Generation) -> BrokerResult<()> {
         let mut ending = self.catalog.subscriptions_of(stream);
         ending.extend(self.catalog.links_into(stream));
         self.end_subscriptions(ending).await
     }
 
     /// Ends the subscriptions that a deleted user created.
-    pub(in crate::broker) async fn end_subscriptions_by(&self, user: UserId) -> Answer<()> {
+    pub(in crate::broker) async fn end_subscriptions_by(&self, user: UserId) -> BrokerResult<()> {
         self.end_subscriptions(self.catalog.subscriptions_by(user)).await
     }
 
@@ -77,15 +77,19 @@ impl Objects {
         self.access.is_gone(subscription.owner)
     }
 
-    async fn end_subscriptions(&self, ending: Vec<(RecordKey, Arc<Record>)>) -> Answer<()> {
+    async fn end_subscriptions(&self, ending: Vec<(RecordKey, Arc<Record>)>) -> BrokerResult<()> {
         for some in ending.chunks(ENDED_AT_ONCE) {
             let ends = some.iter().map(|(key, record)| self.end_subscription(key, record));
-            join_all(ends).await.into_iter().collect::<Answer<()>>()?;
+            join_all(ends).await.into_iter().collect::<BrokerResult<()>>()?;
         }
         Ok(())
     }
 
-    pub(super) async fn end_subscription(&self, key: &RecordKey, record: &Record) -> Answer<()> {
+    pub(super) async fn end_subscription(
+        &self,
+        key: &RecordKey,
+        record: &Record,
+    ) -> BrokerResult<()> {
         let generation = record.generation;
         let rule = |latest: Option<&Arc<Record>>| {
             let latest = latest.filter(|it| it.generation == generation);
@@ -102,7 +106,11 @@ impl Objects {
         }
     }
 
-    async fn start_reading(&self, key: &RecordKey, starting: &Arc<Record>) -> Answer<Arc<Record>> {
+    async fn start_reading(
+        &self,
+        key: &RecordKey,
+        starting: &Arc<Record>,
+    ) -> BrokerResult<Arc<Record>> {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, starting.generation)?;
             if subscription.phase == Phase::Active {
@@ -130,7 +138,7 @@ impl Objects {
         &self,
         key: &RecordKey,
         sealed: &Arc<Record>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         self.end_reading(key, sealed).await?;
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(it) if it.generation == sealed.generation && it.state == State::Sealed => {
@@ -147,7 +155,7 @@ impl Objects {
         &self,
         key: &RecordKey,
         record: &Arc<Record>,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let Some(subscription) = record.subscription() else { return Ok(()) };
         let is_live = |generation| {
             let stream = self.catalog.stream_by_generation(generation);

@@ -29,7 +29,7 @@ impl Objects {
 
     /// A new subscription becomes a reader: it gets what is published from now on and, if it asks
     /// for it, what is still kept for others. Safe to repeat until it is active.
-    pub(super) async fn begin_reading(&self, starting: &Record) -> Answer<()> {
+    pub(super) async fn begin_reading(&self, starting: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
         let (_, stream) = self.topic_of(starting).ok_or(Refusal::TopicNotFound)?;
         let id = SubscriptionId::of(starting.generation);
@@ -47,7 +47,7 @@ impl Objects {
     }
 
     /// Removes a subscription that ends from its topic's readers. If the topic is gone, so are its readers.
-    pub(super) async fn end_reading(&self, key: &RecordKey, sealed: &Record) -> Answer<()> {
+    pub(super) async fn end_reading(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &sealed.value else { return Ok(()) };
         let name = name_of(key);
         let topic_key = RecordKey::new(Kind::Topic, name.split_once('/').map_or("", |it| it.0));
@@ -79,7 +79,7 @@ impl Objects {
         stream: &StreamRef,
         id: SubscriptionId,
         subscription: &Subscription,
-    ) -> Answer<bool> {
+    ) -> BrokerResult<bool> {
         let Subscription { topic, filter, start, .. } = subscription;
         let add = |set: &mut SubscriptionSet| {
             let is_new = set.filters.insert(id, filter.clone()).is_none();
@@ -102,7 +102,7 @@ impl Objects {
         stream: &StreamRef,
         id: SubscriptionId,
         has_any: bool,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let set = self.change_readers(topic, |set| set.beginning.remove(&id)).await?;
         let put = match has_any {
             true => self.operations.put_set_at_all(stream, &set).await,
@@ -117,7 +117,7 @@ impl Objects {
         topic: Generation,
         stream: &StreamRef,
         id: SubscriptionId,
-    ) -> Answer<()> {
+    ) -> BrokerResult<()> {
         let remove = |set: &mut SubscriptionSet| {
             set.beginning.remove(&id);
             set.filters.remove(&id).is_some()
@@ -132,7 +132,7 @@ impl Objects {
         &self,
         topic: Generation,
         change: impl Fn(&mut SubscriptionSet) -> bool + Send + Sync,
-    ) -> Answer<SubscriptionSet> {
+    ) -> BrokerResult<SubscriptionSet> {
         let rule = |latest: Option<&Arc<Record>>| {
             let mut set = match latest.map(|latest| &latest.value) {
                 Some(Value::Readers(set)) => set.clone(),
@@ -163,7 +163,10 @@ impl Objects {
     }
 
     /// A topic's readers as last decided, confirmed by a majority of the register's homes.
-    pub(in crate::broker) async fn readers_of(&self, topic: Generation) -> Answer<SubscriptionSet> {
+    pub(in crate::broker) async fn readers_of(
+        &self,
+        topic: Generation,
+    ) -> BrokerResult<SubscriptionSet> {
         let key = readers_key(topic);
         self.records.confirm(&key).await?;
         Ok(match self.catalog.get(&key).as_deref().map(|record| &record.value) {
@@ -173,7 +176,7 @@ impl Objects {
     }
 
     /// Frees the readers' register of a deleted topic.
-    pub(in crate::broker) async fn free_readers(&self, topic: Generation) -> Answer<()> {
+    pub(in crate::broker) async fn free_readers(&self, topic: Generation) -> BrokerResult<()> {
         self.records.free(&readers_key(topic)).await.map(|_| ())
     }
 
@@ -182,7 +185,7 @@ impl Objects {
         &self,
         topic: Generation,
         told: Result<T, op::ReplicaRefusal>,
-    ) -> Answer<T> {
+    ) -> BrokerResult<T> {
         match told {
             Ok(told) => Ok(told),
             Err(op::ReplicaRefusal::Sealed) => Err(self.refusal_of_sealed_topic(topic).await),

@@ -241,7 +241,7 @@ async fn some_settings_change_and_others_are_fixed() {
 }
 
 #[tokio::test]
-async fn a_creator_who_loses_a_right_has_it_suspended() {
+async fn a_link_is_suspended_when_its_creator_loses_a_right() {
     let (broker, root, ana, eva) = scene().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     broker.objects.put_grant(&ana, "anas", "eva", [Right::Send]).await.unwrap();
@@ -278,7 +278,7 @@ async fn a_topic_has_at_most_1000_subscriptions() {
 }
 
 #[tokio::test]
-async fn whoever_meets_a_starting_subscription_completes_it() {
+async fn any_request_that_finds_a_starting_subscription_completes_it() {
     let (broker, _, ana, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
     let phase = || broker.records.catalog.get(&key("a")).unwrap().subscription().unwrap().phase;
@@ -409,7 +409,7 @@ async fn a_topic_and_its_subscriptions_may_go_at_once() {
 }
 
 #[tokio::test]
-async fn r45_who_may_not_subscribe_any_more_sees_no_message() {
+async fn r45_a_user_that_lost_the_subscribe_right_sees_no_message() {
     let (broker, root, ana, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
     broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();

@@ -125,7 +125,7 @@ async fn rights_on_topics_are_denied_unless_given() {
 }
 
 #[tokio::test]
-async fn a_topic_is_changed_by_who_manages_it_at_the_version_they_saw() {
+async fn changing_a_topic_needs_the_manage_right_and_the_current_version() {
     let (broker, _, ana, eva) = scene().await;
     let (_, made) = broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     let etag = etag(&made.record);
@@ -206,7 +206,7 @@ async fn f5_a_deletion_is_completed_from_wherever_it_stands() {
 }
 
 #[tokio::test]
-async fn topics_of_a_user_who_goes() {
+async fn deleting_a_user_deals_with_its_topics_and_subscriptions() {
     let (broker, root, ana, eva) = scene().await;
     let given = SubscriptionChange::default();
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();

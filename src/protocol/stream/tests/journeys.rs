@@ -143,7 +143,7 @@ fn the_last_reason_stays_with_a_message_until_it_is_settled_or_redriven() {
 }
 
 #[test]
-fn two_who_want_the_dead_do_not_pick_the_same_one() {
+fn two_receivers_do_not_pick_the_same_dead_letter() {
     let mut bench = Bench::new();
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
     for n in 1..=3 {
@@ -221,7 +221,7 @@ fn g8_a_repeat_under_the_same_key_adds_nothing_and_another_content_is_refused() 
 }
 
 #[test]
-fn r32_a_purge_takes_exactly_what_was_seen_whoever_holds_it() {
+fn r32_a_purge_takes_exactly_the_seen_messages_even_leased_ones() {
     let mut bench = Bench::new();
     let old: Vec<Dot> = (1..=5).map(|n| bench.send(n)).collect();
     let held = bench.receive(2, 60_000, 0);

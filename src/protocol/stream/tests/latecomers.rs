@@ -74,7 +74,7 @@ fn put(set: &SubscriptionSet, benches: [&mut Bench; 2]) {
 /// B has not opened the kept messages for S yet: it has them for OLD alone, and would seem to say that S is
 /// done with them.
 #[test]
-fn r36_who_still_begins_is_done_with_nothing() {
+fn r36_a_starting_reader_reports_no_message_as_settled() {
     const OLD: SubscriptionId = SubscriptionId([9; 16]);
     let (mut a, mut b) = two(StreamKind::Topic, rules());
     let of = |version, ids: &[SubscriptionId], beginning: &[SubscriptionId]| SubscriptionSet {

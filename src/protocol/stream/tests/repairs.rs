@@ -27,7 +27,7 @@ fn one_has_settled() -> (Bench, Bench, Dot) {
 }
 
 #[test]
-fn r13_who_cannot_tell_what_it_lacks_gives_no_evidence() {
+fn r13_a_replica_with_unknown_losses_gives_no_evidence() {
     let (a, mut b, dot) = one_has_settled();
     let mut told = a.stream.summary(3);
     told.is_suspect = true;
@@ -40,7 +40,7 @@ fn r13_who_cannot_tell_what_it_lacks_gives_no_evidence() {
 
 /// G18: what was lost with a damaged row looks as if it were settled.
 #[test]
-fn r13_who_cannot_tell_what_it_lacks_does_not_call_a_keyed_message_settled() {
+fn r13_a_suspect_replica_does_not_report_a_keyed_message_as_settled() {
     let (mut a, mut b) = two(StreamKind::Queue, rules());
     let keyed = Dot::Keyed(KeyedId([7; 16]));
     for bench in [&mut a, &mut b] {
@@ -277,7 +277,7 @@ fn what_is_purged_during_a_sweep_is_for_the_next_one() {
 }
 
 #[test]
-fn who_missed_a_failure_learns_of_it_and_buries_the_message() {
+fn repair_brings_a_missed_failure_and_the_message_is_declared_dead() {
     let rules = Rules { max_failures: 1, ..rules() };
     let (mut a, mut b) = two(StreamKind::Queue, rules);
     let dot = a.send(1);

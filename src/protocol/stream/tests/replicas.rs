@@ -462,7 +462,7 @@ proptest! {
 /// B and C count two failures, which are too many, and A counts one. If A did not learn of theirs it would
 /// ask them for ever, and never bury the message.
 #[test]
-fn r28_who_missed_a_failure_hears_of_it_and_buries() {
+fn r28_a_replica_that_missed_a_failure_learns_it_and_declares_the_message_dead() {
     let mut cluster = Cluster::new();
     let dot = cluster.replicas[0].stream.mint(0);
     cluster.store(0, dot, 7);
@@ -479,7 +479,7 @@ fn r28_who_missed_a_failure_hears_of_it_and_buries() {
 
 /// A message failed too often. B and C bury and redrive it; A has heard of neither, and asks to bury it.
 #[test]
-fn r28_who_missed_that_a_message_was_brought_back_does_not_bury_it_again() {
+fn r28_a_replica_that_missed_a_redrive_does_not_declare_the_message_dead_again() {
     let mut cluster = Cluster::new();
     let dot = cluster.replicas[0].stream.mint(0);
     cluster.store(0, dot, 7);
