@@ -9,6 +9,7 @@
 //! the fewest faults with which the seed still fails.
 #![allow(clippy::unwrap_used)]
 
+mod checkers;
 mod clock;
 mod cluster;
 #[path = "../common/mod.rs"]
