@@ -12,6 +12,7 @@ pub mod folder;
 pub mod identity;
 mod links;
 pub mod merging;
+mod opening;
 pub mod parts;
 mod ports;
 pub mod recovery;
