@@ -230,6 +230,8 @@ impl Access {
             self.confirm_admin(by).await?;
         }
         let judge = || {
+            // The caller may have been deleted since it was authenticated, and its name taken by another user.
+            self.catalog.user_by_id(by.user).ok_or(Refusal::Unauthenticated)?;
             let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
             check_if_match(if_match, &record).map(|()| record)
         };

@@ -406,3 +406,14 @@ fn an_ipv6_network_counts_as_one_address() {
     assert_eq!(key("::ffff:192.0.2.1"), key("192.0.2.1"));
     assert_ne!(key("192.0.2.1"), key("192.0.2.2"));
 }
+
+/// Found by the simulation: `GET /v1/users/me` answered 404 to a caller that was deleted during the request.
+#[tokio::test]
+async fn a_deleted_caller_sees_neither_itself_nor_the_next_user_of_its_name() {
+    let broker = broker();
+    let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+    broker.objects.delete_user(&root, "ana", Owned::Refuse, None).await.unwrap();
+    assert_eq!(broker.access.get_user(&ana, "me").await.err(), Some(Refusal::Unauthenticated));
+    user(&broker, "ana").await;
+    assert_eq!(broker.access.get_user(&ana, "me").await.err(), Some(Refusal::Unauthenticated));
+}
