@@ -146,7 +146,8 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 *damaged == 0 || !shared.nodes.borrow().contains(&Some(*node))
             });
             let is_done = is_as_wanted && is_sound && is_located(layout, &shared);
-            let is_done = is_done && sizes.peek().is_none();
+            // A member that has just lost its disk needs no order yet: its successor is still starting.
+            let is_done = is_done && are_there && sizes.peek().is_none();
             if is_done && count == wanted && shared.healed.get() {
                 return;
             }
