@@ -11,4 +11,5 @@ pub mod process;
 pub mod reply;
 pub mod served;
 pub mod three;
+pub mod under_way;
 pub mod whole;

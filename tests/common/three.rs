@@ -1,8 +1,12 @@
 //! Three replicas in one process: real stores, real RPC, a network in memory whose links can be
 //! cut, held back and doubled.
+//!
+//! Sends, receives and settlements return only when each replica has got its request or missed it for good.
+//! So the links alone decide what a replica knows, and the order in which threads run does not.
 
 use super::fault_disk::FaultDisk;
 use super::memory_net::MemoryNet;
+use super::under_way::UnderWay;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -90,10 +94,11 @@ pub struct Link {
     /// The size of the largest repair request so far, in bytes.
     longest_question: AtomicUsize,
     changed: Notify,
+    under_way: UnderWay,
 }
 
 impl Link {
-    fn new() -> Arc<Self> {
+    fn new(under_way: &UnderWay) -> Arc<Self> {
         Arc::new(Self {
             peer: Mutex::new(None),
             alive: AtomicBool::new(true),
@@ -104,6 +109,7 @@ impl Link {
             asked: AtomicUsize::new(0),
             longest_question: AtomicUsize::new(0),
             changed: Notify::new(),
+            under_way: under_way.clone(),
         })
     }
 
@@ -135,7 +141,7 @@ impl Peer for LinkPeer {
                 return Err(CallError::Lost);
             }
             let peer = link.peer.lock().unwrap().clone().ok_or(CallError::NotAsked)?;
-            let reply = peer.call(request.clone(), deadline).await;
+            let reply = link.under_way.count(peer.call(request.clone(), deadline)).await;
             link.asked.fetch_add(1, Ordering::SeqCst);
             link.changed.notify_waiters();
             if link.doubled.load(Ordering::SeqCst) {
@@ -212,6 +218,7 @@ struct Inside {
     wrapped: Vec<u8>,
     ahead: Arc<Ahead>,
     disks: Vec<FaultDisk>,
+    under_way: UnderWay,
 }
 
 const STREAM: Generation = Generation([3; 16]);
@@ -356,7 +363,7 @@ impl Three {
     }
 
     async fn made(count: u64, put: impl AsyncFn(&Registers, &[u8])) -> Self {
-        let ahead = Arc::new(Ahead::default());
+        let (ahead, under_way) = (Arc::new(Ahead::default()), UnderWay::default());
         let (clock, rng): (Arc<dyn Clock>, Arc<dyn Rng>) = (ahead.clone(), Arc::new(SystemRng));
         let spawn: Arc<dyn Spawn> = Arc::new(SystemSpawn);
         let net = Arc::new(MemoryNet::default());
@@ -377,7 +384,7 @@ impl Three {
             let lapses = Timers::new(service.clone());
             spawn.task(Box::pin(lapses.clone().run()));
             let hlc = Arc::new(HlcClock::new(clock.clone(), node, None));
-            let (boot, spawn, store_of) = (Boot(1), spawn.clone(), store.clone());
+            let (boot, spawn, store_of) = (Boot(1), Arc::new(under_way.clone()), store.clone());
             let layouts = Layouts::first(node, &layout, true);
             let parts = ReplicaParts {
                 node,
@@ -393,7 +400,7 @@ impl Three {
                 damaged: Damaged::open(&store_of).unwrap(),
             };
             let replica = Replica::new(parts);
-            let links: Vec<Arc<Link>> = nodes.iter().map(|_| Link::new()).collect();
+            let links: Vec<Arc<Link>> = nodes.iter().map(|_| Link::new(&under_way)).collect();
             let mut peers = Peers::new();
             for to in nodes.iter().copied().filter(|to| *to != node) {
                 let at = usize::try_from(to.0).unwrap();
@@ -423,7 +430,7 @@ impl Three {
                 stream,
             });
         }
-        let three = Self(Arc::new(Inside { members, wrapped, ahead, disks }));
+        let three = Self(Arc::new(Inside { members, wrapped, ahead, disks, under_way }));
         for node in 0..nodes.len() {
             three.serve(node, &net, &spawn).await;
         }
@@ -458,6 +465,14 @@ impl Three {
         }
     }
 
+    /// Runs an operation, and waits for the requests that it leaves behind. Answers that are held back are
+    /// not waited for.
+    async fn finished<T>(&self, operation: impl Future<Output = T>) -> T {
+        let outcome = operation.await;
+        self.0.under_way.until_none().await;
+        outcome
+    }
+
     /// All links of a node, in both directions.
     fn links_of(&self, node: usize) -> impl Iterator<Item = &Arc<Link>> {
         let members = &self.0.members;
@@ -470,6 +485,7 @@ impl Three {
 
     /// Makes the links to and from a node work again.
     pub async fn revive(&self, node: usize) {
+        self.0.under_way.until_none().await;
         self.links_of(node).for_each(|link| link.alive.store(true, Ordering::SeqCst));
     }
 
@@ -566,7 +582,7 @@ impl Three {
     /// Repairs the stream of a node from another one.
     pub async fn catch_up(&self, node: usize, from: u64) {
         let member = &self.0.members[node];
-        member.repairer.catch_up(&member.stream, NodeId(from)).await.unwrap();
+        member.repairer.catch_up(&member.stream.anew(), NodeId(from)).await.unwrap();
     }
 
     /// The size of the largest repair request from one node to another, in bytes.
@@ -595,7 +611,7 @@ impl Three {
 
     /// Lets a node check all its grants, whatever their age.
     pub async fn check_grants(&self, node: usize) {
-        self.0.members[node].maintenance.check_grants(Duration::ZERO).await;
+        self.finished(self.0.members[node].maintenance.check_grants(Duration::ZERO)).await;
     }
 
     /// Cuts all message rows on a node's disk in half.
@@ -726,18 +742,18 @@ impl Three {
     /// Redrives dead letters through a node.
     pub async fn redrive_at(&self, node: usize, max: usize) -> Redriven {
         let Member { operations, stream, .. } = &self.0.members[node];
-        operations.redrive(&stream.anew(), SubscriptionId::QUEUE, max).await.unwrap()
+        self.finished(operations.redrive(&stream.anew(), SubscriptionId::QUEUE, max)).await.unwrap()
     }
 
     /// Removes a message through a node.
     pub async fn remove_at(&self, node: usize, id: MessageId) -> Settled {
         let Member { operations, stream, .. } = &self.0.members[node];
-        operations.remove(&stream.anew(), SubscriptionId::QUEUE, id).await
+        self.finished(operations.remove(&stream.anew(), SubscriptionId::QUEUE, id)).await
     }
 
     pub async fn purge_at(&self, node: usize) -> Result<Option<u64>, ReplicaRefusal> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        operations.purge(&stream.anew(), SubscriptionId::QUEUE).await
+        self.finished(operations.purge(&stream.anew(), SubscriptionId::QUEUE)).await
     }
 
     /// The digest of the stream at each node.
@@ -757,13 +773,14 @@ impl Three {
     pub async fn send_at(&self, node: usize, message: Outgoing, all: bool) -> Stored {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
-        operations.store(&stream.anew(), &sender, vec![message], all).await.remove(0)
+        self.finished(operations.store(&stream.anew(), &sender, vec![message], all)).await.remove(0)
     }
 
     pub async fn send_all_at(&self, node: usize, messages: Vec<Outgoing>) {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
-        let stored = operations.store(&stream.anew(), &sender, messages, false).await;
+        let stored =
+            self.finished(operations.store(&stream.anew(), &sender, messages, false)).await;
         assert!(stored.iter().all(|stored| matches!(stored, Stored::Done { .. })), "{stored:?}");
     }
 
@@ -823,7 +840,7 @@ impl Three {
         let filters = readers.iter().map(|id| (*id, Filter::default())).collect();
         let Member { operations, stream, .. } = &self.0.members[node];
         let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
-        operations.put_set(&stream.anew(), &set).await.unwrap();
+        self.finished(operations.put_set(&stream.anew(), &set)).await.unwrap();
     }
 
     async fn receive_as(
@@ -844,7 +861,10 @@ impl Three {
         lease_ms: u64,
     ) -> Result<Granted, ReceiveError> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        operations.try_receive(&stream.anew(), &wanted((reader, requester), max, lease_ms)).await
+        self.finished(
+            operations.try_receive(&stream.anew(), &wanted((reader, requester), max, lease_ms)),
+        )
+        .await
     }
 
     /// Receives one message with `auto_ack`, while the node is cut off from the others: the outcome of the
@@ -877,7 +897,7 @@ impl Three {
     pub async fn browse_at(&self, node: usize) -> usize {
         let Member { operations, stream, .. } = &self.0.members[node];
         let browse = Browse { state: None, after: None, limit: 100, bytes_max: 1 << 20 };
-        let seen = operations.browse(stream, SubscriptionId::QUEUE, browse, 600_000).await;
+        let seen = operations.browse(&stream.anew(), SubscriptionId::QUEUE, browse, 600_000).await;
         seen.unwrap().items.len()
     }
 
@@ -895,7 +915,7 @@ impl Three {
         let (maintenance, link) = (&self.0.members[node].maintenance, self.road_of(node));
         let (mut places, _) = maintenance.movable(&link, None, 100).await?;
         places.retain(|(_, dot)| which(*dot));
-        maintenance.forward(&link, places).await
+        self.finished(maintenance.forward(&link, places)).await
     }
 
     /// Closes the gaps in the numbers of the linked copies, through a node.
@@ -963,7 +983,8 @@ impl Three {
 
     pub async fn settle_at(&self, node: usize, item: SettleItem, late: bool) -> Settled {
         let Member { operations, stream, .. } = &self.0.members[node];
-        operations.settle(&stream.anew(), SubscriptionId::QUEUE, vec![item], late).await[0]
+        self.finished(operations.settle(&stream.anew(), SubscriptionId::QUEUE, vec![item], late))
+            .await[0]
     }
 
     /// Settles one message for a subscription of the topic.
@@ -974,7 +995,7 @@ impl Three {
         item: SettleItem,
     ) -> Settled {
         let Member { operations, stream, .. } = &self.0.members[node];
-        operations.settle(&stream.anew(), reader, vec![item], false).await[0]
+        self.finished(operations.settle(&stream.anew(), reader, vec![item], false)).await[0]
     }
 
     /// The answers of `node` when `from` asks it for evidence about the stream.
@@ -1043,7 +1064,7 @@ impl Three {
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = StreamRef { record_version, ..stream.anew() };
         let messages = vec![Outgoing::plain(content(text))];
-        operations.store(&stream, &sender, messages, false).await.remove(0)
+        self.finished(operations.store(&stream, &sender, messages, false)).await.remove(0)
     }
 
     /// The answer of one replica to a request to store a message of this name.
@@ -1077,7 +1098,7 @@ impl Three {
         let Member { coordinator, stream, .. } = &self.0.members[node];
         let record_version = stream.header().record_version;
         let seal = Seal { record_version, closes: Closes::Sends, name: "q".into() };
-        coordinator.census(&stream.anew(), Some(seal)).await
+        self.finished(coordinator.census(&stream.anew(), Some(seal))).await
     }
 
     /// The answer of one replica to a request that changes nothing.

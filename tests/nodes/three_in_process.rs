@@ -534,6 +534,7 @@ async fn f26_a_keyed_receive_repeated_at_another_dispatcher_gets_what_the_dead_o
     let first = three.receive_keyed_at(a, 1, LEASE_MS).await.unwrap();
     assert_eq!(first[0].content, content("one"));
     three.revive(b).await;
+    assert_eq!(three.count(b).await, 0, "it has missed the message");
     three.kill(a);
     three.send_at(b, Outgoing::plain(content("two")), false).await;
     let again = three.receive_keyed_at(b, 1, LEASE_MS).await.unwrap();

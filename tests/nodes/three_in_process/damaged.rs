@@ -19,6 +19,7 @@ async fn r8_a_replica_that_lost_its_grants_votes_only_after_copying_them() {
     three.kill(c);
     assert_eq!(three.receive_at(a, 1, 100 * LEASE_MS).await.unwrap().len(), 1);
     three.revive(c).await;
+    assert_eq!(three.leased(c).await, 0, "it has missed the lease");
     assert!(three.read_damaged(b, Table::Grants).await);
     three.receive_at(b, 1, LEASE_MS).await.unwrap();
     assert!(!three.renew(b).await, "its rows are removed");

@@ -1,6 +1,6 @@
 //! Subscriptions, and the copies that links make, while a node is away.
 
-use super::{Three, content, eventually, keyed};
+use super::{LEASE_MS, Three, content, eventually, keyed};
 use std::time::Duration;
 use tertulia::base::ids::SubscriptionId;
 use tertulia::protocol::op::SettleAction;
@@ -63,6 +63,8 @@ async fn f16_what_one_replica_has_missed_is_no_gap() {
         assert_eq!(three.forward_at(node).await, Ok(1));
         three.revive(away).await;
     }
+    let copies = [three.count(first).await, three.count(node).await, three.count(last).await];
+    assert_eq!(copies, [1, 2, 1], "a replica that was away lacks that copy");
     three.close_gaps_at(node).await;
     for (node, peer) in [(first, node), (last, node), (node, first), (node, last)] {
         three.catch_up(node, peer as u64).await;
@@ -76,7 +78,7 @@ async fn f16_the_gaps_between_copies_are_closed() {
     let three = Three::start().await;
     let messages = (0..40).map(|n| Outgoing::plain(content(&n.to_string()))).collect();
     three.send_all_at(0, messages).await;
-    for (n, delivery) in three.receive(40, 1_000).await.unwrap().into_iter().enumerate() {
+    for (n, delivery) in three.receive(40, LEASE_MS).await.unwrap().into_iter().enumerate() {
         let action = if n % 2 == 0 { SettleAction::Ack } else { SettleAction::Withdraw };
         assert_eq!(three.settle(delivery.lease.item(action), false).await, Settled::Done);
     }
