@@ -134,6 +134,8 @@ async fn f13_before_the_cluster_forms_a_node_serves_nothing_and_names_missing_fo
     let third = places.peers[2].to_string();
     let said = places.says(0, &format!("{third} does not answer")).await;
     assert_eq!((said["status"].as_i64(), said["code"].as_str()), (Some(503), Some("starting")));
+    // The second node may not listen yet.
+    places.says(1, "starting").await;
     let url = format!("http://{}/v1/queues", places.http[1]);
     let refused = reqwest::Client::new().get(url).send().await.unwrap();
     assert_eq!(refused.json::<Value>().await.unwrap()["code"], "starting");

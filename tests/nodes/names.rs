@@ -84,13 +84,18 @@ impl Cluster {
         eventually("it is known here", Duration::from_secs(30), seen).await;
     }
 
-    async fn stats(&self, at: usize, by: &Caller) -> QueueStats {
-        let broker = self.broker(at);
-        broker
-            .messages
-            .queue_stats(&broker.objects.get_queue(by, "jobs").await.unwrap())
-            .await
-            .unwrap()
+    /// The first statistics in which just `absent` replicas are unreachable: a slow one counts as such, too.
+    async fn stats(&self, at: usize, by: &Caller, absent: usize) -> QueueStats {
+        let mut last = None;
+        let others_answer = async |broker: &Broker| {
+            let queue = broker.objects.get_queue(by, "jobs").await.unwrap();
+            let stats = broker.messages.queue_stats(&queue).await.unwrap();
+            let silent = stats.replicas.iter().filter(|it| it.1 == CopyState::Unreachable).count();
+            last = Some(stats);
+            silent == absent
+        };
+        self.eventually(at, others_answer).await;
+        last.unwrap()
     }
 }
 
@@ -329,8 +334,12 @@ async fn r42_a_node_that_is_cut_off_fails_closed() {
     let by = cluster.with(2, &token).await.unwrap();
     cluster.broker(2).objects.put_queue(&by, "q", QueueChange::default()).await.unwrap();
     // The node has heard nothing of late, but the others are there: it is catching up, not cut off.
-    cluster.clocks[2].advance_ms(6_000);
-    assert!(cluster.node(2).registers().is_catching_up());
+    // It may hear from them between the step of its clock and the look.
+    let catches_up = async || {
+        cluster.clocks[2].advance_ms(6_000);
+        cluster.node(2).registers().is_catching_up()
+    };
+    eventually("it is catching up", Duration::from_secs(5), catches_up).await;
     cluster.stop_node(0).await;
     cluster.stop_node(1).await;
     cluster.clocks[2].advance_ms(6_000);
@@ -753,10 +762,8 @@ async fn g19_every_node_reports_the_counts_of_the_majority_and_absent_members() 
     assert_eq!(third.lacking.streams, 1);
     let is_it = |problem: &String| problem.contains("does not answer and may lack");
     assert!(state.problems.iter().any(is_it), "{:?}", state.problems);
-    let stats = cluster.stats(0, &alice).await;
+    let stats = cluster.stats(0, &alice, 1).await;
     assert_eq!((stats.ready, stats.leased, stats.approximate), (0, 1, true));
-    let states: Vec<CopyState> = stats.replicas.iter().map(|(_, state)| *state).collect();
-    assert_eq!(states.iter().filter(|state| **state == CopyState::Unreachable).count(), 1);
 
     // When node 2 is back, it reports what the others know, leases included.
     cluster.start_node(2).await;
@@ -765,7 +772,7 @@ async fn g19_every_node_reports_the_counts_of_the_majority_and_absent_members() 
         cluster.eventually(at, whole).await;
     }
     cluster.eventually(0, async |broker| !fails(broker).await).await;
-    let stats = cluster.stats(2, &alice).await;
+    let stats = cluster.stats(2, &alice, 0).await;
     assert_eq!((stats.ready, stats.leased), (0, 1));
     assert!(stats.replicas.iter().all(|(_, state)| *state == CopyState::InSync));
 }

@@ -138,6 +138,7 @@ async fn g19_one_stopped_the_others_go_on_and_it_is_found_again() {
     let is_alive = async || cluster.node(0).replication().coordinator.peers().alive(cluster.ids[2]);
     eventually("the first takes it for alive", Duration::from_secs(30), is_alive).await;
     // And the node that came back reaches the others.
+    cluster.until_reached_from(cluster.node(2)).await;
     let stored = cluster.send(2, "three", true).await;
     assert!(matches!(stored, Stored::Done { copies: 3, .. }), "{stored:?}");
 }
@@ -155,6 +156,7 @@ async fn r4_f14_a_node_that_was_put_back_does_not_vote_again() {
     assert!(matches!(refused, Err(StartError::OlderCopy { node }) if node == cluster.ids[2]));
     // The folder as it was before still works.
     cluster.start_node(2).await;
+    cluster.until_reached_from(cluster.node(2)).await;
     let stored = cluster.send(2, "one", true).await;
     assert!(matches!(stored, Stored::Done { copies: 3, .. }), "{stored:?}");
 }

@@ -10,6 +10,7 @@ use tertulia::broker::{
     Broker, Deleted, Messages, Owned, QueueChange, ReceiveRequest, Refusal, Source, UserPatch,
 };
 use tertulia::protocol::record::Right;
+use tertulia::protocol::register::Acceptor;
 use tertulia::store::{RowOp, Table, WriteClass};
 use tokio::sync::Notify;
 
@@ -57,8 +58,12 @@ async fn f28_that_the_homes_know_nothing_of_a_queue_does_not_end_it() {
             let rows = store.keys(Table::Acceptors, Bound::Unbounded, Bound::Unbounded, 100);
             rows.unwrap().into_iter().map(|(key, _)| key).find(|key| key.ends_with(b"precious"))
         };
-        // Two homes decide: the third may store its vote later.
-        cluster.eventually(at, async |_| vote().is_some()).await;
+        // Two homes decide: the third may have only promised so far, and would write the row again.
+        let has_accepted = |key: Vec<u8>| {
+            let row = store.get(Table::Acceptors, &key).unwrap().unwrap();
+            postcard::from_bytes::<Acceptor>(&row.bytes).unwrap().accepted.is_some()
+        };
+        cluster.eventually(at, async |_| vote().is_some_and(has_accepted)).await;
         let key = vote().unwrap();
         let row = RowOp::Delete { table: Table::Acceptors, key };
         let admission = store.admit(WriteClass::Reserve, row.bytes()).unwrap();
@@ -105,6 +110,7 @@ async fn r39_h48_what_a_node_kept_of_a_deleted_queue_is_not_in_the_new_one() {
     // All data is stored under the generation.
     assert_ne!(new.record.generation, old.record.generation);
     cluster.start_node(2).await;
+    cluster.until_reached_from(cluster.node(2)).await;
     let by = cluster.with(2, &token).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
     let got =
@@ -139,6 +145,8 @@ async fn r43_h52_grants_given_and_taken_through_all_nodes_at_once_all_count() {
     let changed: Result<Vec<()>, Refusal> = join_all(changes).await.into_iter().collect();
     changed.unwrap();
     for at in 0..3 {
+        // A grant is answered without waiting long for a slow node.
+        cluster.node(at).registers().confirm(&key_of("q")).await.unwrap();
         let grants =
             cluster.broker(at).objects.list_grants(&by, "q", None, 100).await.unwrap().items;
         let has: BTreeSet<&str> = grants.iter().map(|it| it.grantee_name.as_str()).collect();
