@@ -20,6 +20,7 @@ mod faults;
 mod finale;
 mod keepers;
 mod link;
+mod log;
 mod losses;
 mod names;
 mod net;
@@ -249,6 +250,7 @@ fn one_seed() {
     if number("SIM_QUIET").is_none() {
         println!("{}", serde_json::to_string(&schedule).unwrap());
     }
+    log::begin();
     let work = move || {
         rng::seed_thread(seed);
         run(seed, &schedule)
