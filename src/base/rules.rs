@@ -29,7 +29,7 @@ macro_rules! rules {
 
 rules! {
     /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
-    ALL: 24 = {
+    ALL: 25 = {
         /// Numbers of messages are drawn under the boot number of the running process.
         DotsNameTheBoot = "R10",
         /// A vote is about a content, not about a name alone.
@@ -43,6 +43,8 @@ rules! {
         EarlierBootsAreRefused = "R17",
         /// Replicas count a lease a little longer than its holder.
         ReplicasCountLeasesLonger = "R22",
+        /// A dispatcher never draws a fence twice, even if its own replica granted nothing under it.
+        FencesAreDrawnOnce = "R23",
         /// Fences only rise.
         FencesRise = "R24",
         /// A replica grants only what it has stored.

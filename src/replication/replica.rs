@@ -413,7 +413,7 @@ impl Replica {
         let wall_ms = self.parts.hlc.wall_ms();
         self.decide(cell, op.reader, |stream, now_ms| {
             if op.counter == 0 {
-                op.counter = self.next_counter(stream, op.reader);
+                op.counter = stream.draw_counter(op.reader, self.next_counter(stream, op.reader));
             }
             let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
             Ok((self.submit(admission, cell.generation, stream, changes), votes))

@@ -218,6 +218,16 @@ impl Stream {
         self.readers.get(&id).map_or(1, |reader| reader.top.max(reader.floor) + 1)
     }
 
+    /// Uses up a counter of `at_least` or more for a ballot of this node. Without that, a request whose ballot
+    /// this replica refused would draw it again, and lose its new lease to the old ballot's withdrawal [R23].
+    pub fn draw_counter(&mut self, id: SubscriptionId, at_least: u64) -> u64 {
+        let counter = self.next_counter(id).max(at_least);
+        if rule_on(Rule::FencesAreDrawnOnce) {
+            self.raise(id, counter);
+        }
+        counter
+    }
+
     /// Votes on a lease and remembers what it granted.
     ///
     /// # Errors

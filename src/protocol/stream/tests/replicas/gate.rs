@@ -17,7 +17,8 @@ const C: u8 = 0b100;
 
 type Schedule = (Rule, &'static str, fn());
 
-const SCHEDULES: [Schedule; 24] = [
+const SCHEDULES: [Schedule; 25] = [
+    (Rule::FencesAreDrawnOnce, "h25_a_withdrawal_is_late", h25_a_withdrawal_is_late),
     (
         Rule::ContextNeedsPayload,
         "h13_a_context_comes_without_its_payload",
@@ -385,6 +386,25 @@ fn h31_nobody_ever_received_it() {
     }
     cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
     assert!(cluster.won.len() == 1, "G14: {} died without having been received", place.1);
+}
+
+fn h25_a_withdrawal_is_late() {
+    let mut cluster = Cluster::new();
+    let place = cluster.sent(0, A | B | C);
+    // A dispatches, and only B grants the first ballot.
+    let counter = cluster.replicas[0].stream.draw_counter(Q, 0);
+    let mut first = cluster.begin(place, counter);
+    cluster.ask(&mut first, 1);
+    // The request tries again, and wins before the first ballot is withdrawn.
+    let counter = cluster.replicas[0].stream.draw_counter(Q, 0);
+    let mut second = Slow { item: SettleItem { counter, ..first.item }, votes: 0 };
+    cluster.ask(&mut second, 0);
+    cluster.ask(&mut second, 2);
+    assert!(cluster.won.len() == 1, "nothing is received");
+    for n in 0..3 {
+        cluster.settle_at(n, SettleItem { action: SettleAction::Withdraw, ..first.item });
+    }
+    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
 }
 
 fn h26_a_request_is_made_twice() {
