@@ -7,7 +7,7 @@ use super::clock::Clock;
 use super::ids::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// By how many seconds a clock has to be off to count as wrong: far more than two clocks differ that a time
@@ -27,8 +27,10 @@ pub struct ClusterClock {
     /// The median is this machine's wall clock, unless that is below `low` or above `high`.
     low: AtomicI64,
     high: AtomicI64,
-    /// The median of the others' clocks alone, for a machine whose own was never set.
+    /// The median of the others' clocks alone, for a machine whose own has no vote.
     without_own: AtomicI64,
+    /// Whether the other members count this machine's clock.
+    is_member: AtomicBool,
 }
 
 impl ClusterClock {
@@ -36,8 +38,8 @@ impl ClusterClock {
     #[must_use]
     pub fn new(machine: Arc<dyn Clock>) -> Arc<Self> {
         let (low, high) = (AtomicI64::new(i64::MIN), AtomicI64::new(i64::MAX));
-        let without_own = AtomicI64::new(i64::MAX);
-        Arc::new(Self { machine, others: Mutex::default(), low, high, without_own })
+        let (without_own, is_member) = (AtomicI64::new(i64::MAX), AtomicBool::new(true));
+        Arc::new(Self { machine, others: Mutex::default(), low, high, without_own, is_member })
     }
 
     /// What the machine's own wall clock shows, in ms: what other members are told.
@@ -84,6 +86,12 @@ impl ClusterClock {
         self.change(|others| others.retain(|member, _| members.contains(member)));
     }
 
+    /// Sets whether this node is a member, or about to be one. If not, its own clock has no vote: the members
+    /// do not count it, and would find the sessions that begin here expired.
+    pub fn set_member(&self, is_member: bool) {
+        self.is_member.store(is_member, Ordering::Relaxed);
+    }
+
     /// How far this machine's wall clock is ahead of the cluster's, in seconds; 0 if it is less than five.
     #[must_use]
     pub fn seconds_ahead(&self) -> i64 {
@@ -121,7 +129,7 @@ fn less(a: u64, b: u64) -> i64 {
 impl Clock for ClusterClock {
     fn wall_ms(&self) -> u64 {
         let (boottime_ms, own_ms) = (self.boottime_ms(), self.own_wall_ms());
-        if own_ms < EARLIEST_MS {
+        if own_ms < EARLIEST_MS || !self.is_member.load(Ordering::Relaxed) {
             return match self.without_own.load(Ordering::Relaxed) {
                 i64::MAX => own_ms,
                 ahead => boottime_ms.saturating_add_signed(ahead),
@@ -195,6 +203,18 @@ mod tests {
                 assert_eq!(median(&seen), agreed, "{seen:?}");
             }
         }
+    }
+
+    #[test]
+    fn f24_a_node_that_is_no_member_goes_by_the_time_of_the_members() {
+        let walls = [NOW - DAY, NOW, NOW + 1];
+        let clock = ClusterClock::new(Arc::new(Hand(AtomicU64::new(NOW - DAY))));
+        for (member, wall_ms) in (1..).zip(walls) {
+            clock.hear(NodeId(member), wall_ms, &(1_000..=1_000));
+        }
+        assert_eq!(clock.wall_ms(), NOW - DAY);
+        clock.set_member(false);
+        assert_eq!(clock.wall_ms(), median(&walls));
     }
 
     #[test]

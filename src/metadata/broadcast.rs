@@ -122,6 +122,7 @@ impl Homes {
                 self.parts.spawn.task(Box::pin(async move { homes.follow(node, worker).await }));
             }
             self.parts.clock.keep(&others);
+            self.parts.clock.set_member(self.parts.layouts.now().seats.involves(self.parts.node));
             followed = others;
             let version = self.layout_version();
             if version > 1 {
