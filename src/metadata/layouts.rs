@@ -51,6 +51,7 @@ impl InForce {
     #[must_use]
     pub fn is_in(&self, view: &View, node: NodeId) -> bool {
         view.has(node)
+            && self.votes_in != ViewId::NONE
             && (self.has_room || !view.is_new(node))
             && (self.is_back || !view.is_back(node))
     }
@@ -159,6 +160,14 @@ impl Layouts {
     pub fn has_seat(&self) -> bool {
         let now = self.now();
         now.votes_in != ViewId::NONE && now.seats.has(self.node)
+    }
+
+    /// Whether this node's folder is from before the node got its seat: it is an older copy then [R4].
+    #[must_use]
+    pub fn predates_its_seat(&self) -> bool {
+        let now = self.now();
+        let has_joined = now.seats.seat_of(self.node).is_some_and(|seat| seat.since > 1);
+        has_joined && now.votes_in == ViewId::NONE
     }
 
     /// Whether this node is a majority by itself: the only member, and no other node is about to join.

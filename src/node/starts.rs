@@ -180,6 +180,9 @@ pub(super) async fn compare(
     entrance: &Entrance,
     links: &Links,
 ) -> Result<(), StartError> {
+    if links.layouts.predates_its_seat() {
+        return Err(StartError::OlderCopy { node: born.identity.node });
+    }
     // A new node has nothing to forget, and without other members there is none to ask.
     if !links.layouts.votes() || links.layouts.is_alone() || born.is_fresh {
         return Ok(());
@@ -294,8 +297,12 @@ impl Telling {
     pub(super) async fn run(mut self, callers: Callers, layouts: Arc<Layouts>) {
         let mut asked = BTreeSet::new();
         loop {
+            let version = layouts.now().seats.version;
+            if layouts.predates_its_seat() {
+                return self.end();
+            }
             if !layouts.votes() || layouts.is_alone() {
-                layouts.after(layouts.now().seats.version).await;
+                layouts.after(version).await;
                 continue;
             }
             if !self.remembers().await {
@@ -317,11 +324,7 @@ impl Telling {
             if heard.starts.iter().any(|heard| !heard.is_same(&now))
                 || new.starts.iter().any(is_older)
             {
-                tracing::error!(
-                    "another process has started with a copy of this node's data folder, or this is an older one"
-                );
-                self.displaced.cancel();
-                return;
+                return self.end();
             }
             if !new.by.is_empty() {
                 // They are told of this start at once, not only after the next period.
@@ -330,6 +333,14 @@ impl Telling {
             }
             tokio::time::sleep_until(began + period).await;
         }
+    }
+
+    /// Ends the node: its folder is not the latest one.
+    fn end(&self) {
+        tracing::error!(
+            "another process has started with a copy of this node's data folder, or this is an older one"
+        );
+        self.displaced.cancel();
     }
 
     /// Makes this start durable before any member is told of it. A node that became a member just now has
