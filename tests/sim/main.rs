@@ -389,6 +389,19 @@ fn seeds() {
     assert!(count < SEEDS || points.values().all(|times| *times > 0), "{points:?}");
 }
 
+/// Seeds beyond the usual ones, which met rare failures: a change that waits for members that are lost (1415),
+/// and a folder from before its node joined (1613).
+#[test]
+fn seeds_that_once_failed() {
+    if number("SIM_SEED").is_some() {
+        return;
+    }
+    for seed in [1_415, 1_613] {
+        let report = apart(seed, &[]);
+        assert!(report.wrong.is_empty(), "{report:#?}");
+    }
+}
+
 /// A seed determines a run: the same seed gives the same trace, line by line, and another seed another trace.
 #[test]
 fn meta() {

@@ -59,6 +59,17 @@ fn need(layout: &Value, machines: &[Option<u64>], wanted: usize) -> Option<Value
     }
 }
 
+/// The order that gives up a member without a machine, if a change says that it waits for that.
+fn give_up(layout: &Value, machines: &[Option<u64>]) -> Option<Value> {
+    let reasons = layout["change"]["waiting_for"].as_array()?.iter().map(text);
+    let awaited = reasons.filter(|reason| reason.ends_with("accept_loss"));
+    let awaited: Vec<&str> = awaited.filter_map(|reason| reason.split(' ').nth(1)).collect();
+    // A member that still has its disk comes back.
+    let may_return = machines.iter().flatten().any(|node| awaited.contains(&id(*node).as_str()));
+    let node = awaited.first().filter(|_| !may_return)?;
+    Some(json!({ "kind": "remove", "node": node, "accept_loss": true }))
+}
+
 /// Whether each member has a machine; its process may be down.
 fn are_there(layout: &Value, machines: &[Option<u64>]) -> bool {
     let is_there = |member: &Value| machines.iter().flatten().any(|it| id(*it) == member["node"]);
@@ -132,6 +143,7 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 }
             }
             let needed = need(layout, &shared.nodes.borrow(), wanted);
+            let needed = needed.or_else(|| give_up(layout, &shared.nodes.borrow()));
             // A cluster of two cannot lose one. During a change the members that hand over are still needed.
             if is_whole {
                 shared.may_lose_one.set(count >= 3 && wanted >= 3);
@@ -155,15 +167,16 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             let is_calm = nodes >= 5 && (seed / 8).is_multiple_of(2);
             let is_free = is_whole && !shared.healed.get() && !is_planned && !is_calm;
             let idea = || idea(layout, &mut random, has_rest(seed)).filter(|_| is_free);
-            if let Some(order) = needed.or_else(idea) {
+            if let Some(mut order) = needed.or_else(idea) {
                 let spare = order["new_node"].as_str().unwrap_or(text(&order["node"])).to_owned();
                 let kind = text(&order["kind"]).to_owned();
                 let path = "/cluster/layout/changes";
                 let mut reply = client.call(Method::POST, path, None, Some(order.clone()), 0).await;
                 if matches!(&reply, Reply::Answer(409, why) if why["code"] == "would-lose-data") {
-                    let mut order = order;
                     order["accept_loss"] = json!(true);
-                    reply = client.call(Method::POST, path, None, Some(order), 0).await;
+                    reply = client.call(Method::POST, path, None, Some(order.clone()), 0).await;
+                }
+                if order["accept_loss"] == true {
                     if let Reply::Answer(202, change) = &reply {
                         shared.lose(&change["at_risk"]);
                     }

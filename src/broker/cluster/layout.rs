@@ -301,6 +301,17 @@ impl ClusterControl {
         self.cluster.members.borrow().get(&node).map_or(0, |it| it.ailments.streams_to_copy)
     }
 
+    /// The leaving members that hold a change up: they do not answer, the others may lack their data, and that
+    /// loss was not accepted. They may have seemed alive when they were ordered to leave.
+    fn awaited_leavers(&self, seats: &Seats, placement: &Placement) -> Vec<NodeId> {
+        let Some(change) = &seats.change else { return Vec::new() };
+        let away: BTreeSet<NodeId> =
+            seats.leavers().filter(|node| !self.coordinator.is_up(*node)).collect();
+        let is_accepted =
+            self.at_risk(placement, &away).is_subset(&self.at_risk(placement, &change.lost));
+        away.difference(&change.lost).copied().filter(|_| !is_accepted).collect()
+    }
+
     /// The state of a change. It may combine several orders; `order` is the one that was asked for.
     fn state_of_change(
         &self,
@@ -329,6 +340,12 @@ impl ClusterControl {
             }
             true => None,
         });
+        let leavers = self.awaited_leavers(seats, placement).into_iter().map(|node| {
+            format!(
+                "node {node} does not answer, and the others may lack its data: start it again, or \
+                 remove it with accept_loss"
+            )
+        });
         let moves = |view: &View| {
             view.sets().len() > 1 || view.replicas().iter().any(|node| view.has_to_copy(*node))
         };
@@ -343,7 +360,7 @@ impl ClusterControl {
             joining: seats.newcomers().collect(),
             leaving: seats.leavers().collect(),
             slots: (moving.iter().filter(is_copied).count(), moving.len()),
-            waiting_for: waiting_for.collect(),
+            waiting_for: leavers.chain(waiting_for).collect(),
             at_risk: AtRisk::new(self.at_risk(placement, &going).into_iter().collect()),
             ..done(seats, order)
         }
