@@ -31,6 +31,7 @@ use crate::crdt::dot::{Dot, KeyedId};
 use crate::protocol::op::{Change, ReplicaRefusal};
 use crate::protocol::stream::{Place, Repaired, Stream};
 use crate::store::WriteClass;
+pub use pull::PeerCopy;
 use pull::put_off;
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,30 +231,34 @@ impl Replica {
         let (store, stream) = (self.store().clone(), cell.generation);
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
         let read = move || {
-            let (mut kept, mut bytes, mut next) = (Vec::new(), 0, None);
+            let (mut kept, mut damaged, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
             for _ in 0..STRIDES_MAX {
                 let places;
                 (places, next) = find()?;
                 for place in places {
-                    // A message that does not open is a hole here too: the peer asks other replicas.
-                    if let Some(message) = scan::message(&store, stream, place)? {
-                        bytes += message.envelope.sealed.len();
-                        kept.push(message);
+                    match scan::message(&store, stream, place)? {
+                        Some(message) => {
+                            bytes += message.envelope.sealed.len();
+                            kept.push(message);
+                        }
+                        None => damaged.push(place),
                     }
                     if bytes >= PULL_BYTES_MAX || kept.len() >= PULL_MESSAGES_MAX {
-                        return Ok((kept, Some(place)));
+                        return Ok((kept, damaged, Some(place)));
                     }
                 }
                 if next.is_none() {
                     break;
                 }
             }
-            Ok::<_, scan::LoadError>((kept, next))
+            Ok::<_, scan::LoadError>((kept, damaged, next))
         };
-        let (kept, next) = blocking(&**self.spawn(), read).await.map_err(|error| {
+        let (kept, damaged, next) = blocking(&**self.spawn(), read).await.map_err(|error| {
             tracing::error!(%error, %stream, "messages for a peer cannot be read");
             ReplicaRefusal::Overloaded
         })?;
+        // The next summary names these holes, so the peer knows that it has to ask other replicas.
+        damaged.into_iter().for_each(|place| self.note_hole(cell, place));
         let messages = self.look(cell, |state, now_ms| {
             let repaired = |kept: crate::message::envelope::Kept| Repaired {
                 open: state.open_for_whom(kept.envelope.header.dot),

@@ -54,7 +54,7 @@ use tertulia::replication::quorum::coordinator::{Coordinator, CoordinatorParts, 
 use tertulia::replication::quorum::peers::{
     CallError, Peer, Peers, REPAIR_CALL, REPLICA_CALL, RemotePeer,
 };
-use tertulia::replication::repair::{RepairAnswer, RepairRequest, Repairer};
+use tertulia::replication::repair::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
 use tertulia::replication::replica::damaged::Damaged;
 use tertulia::replication::replica::stream_cell::Side;
 use tertulia::replication::replica::timers::Timers;
@@ -583,6 +583,17 @@ impl Three {
     pub async fn catch_up(&self, node: usize, from: u64) {
         let member = &self.0.members[node];
         member.repairer.catch_up(&member.stream.anew(), NodeId(from)).await.unwrap();
+    }
+
+    /// Lets a node take the stream over from other nodes, as in a change of the layout. Returns whether it
+    /// is sure to have all messages then.
+    pub async fn take_over(&self, node: usize, from: &[usize]) -> bool {
+        let Member { repairer, stream, .. } = &self.0.members[node];
+        let mut copies = BTreeMap::from([(NodeId(node as u64), PeerCopy::Whole)]);
+        for other in from.iter().map(|other| NodeId(*other as u64)) {
+            copies.insert(other, repairer.take_over(&stream.anew(), other).await.unwrap());
+        }
+        repairer.is_all_copied(stream, &copies)
     }
 
     /// The size of the largest repair request from one node to another, in bytes.

@@ -9,11 +9,11 @@ use crate::base::limits::{
 };
 use crate::layout::changes::Phase;
 use crate::layout::seats::Seats;
-use crate::layout::view::View;
 use crate::metadata::layouts::InForce;
 use crate::metadata::{ChangeError, Draft};
 use crate::protocol::record::{RecordKey, State, Value};
 use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::repair::PeerCopy;
 use crate::telemetry::roster::Worker;
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,7 +162,7 @@ impl ClusterControl {
         let me = self.cluster.node;
         let streams = streams.iter().filter_map(|stream| self.coordinator.stream_of(*stream));
         let streams: Vec<StreamRef> = streams.filter(|it| it.view.has_to_copy(me)).collect();
-        let mut done: BTreeMap<Generation, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut done: BTreeMap<Generation, BTreeMap<NodeId, PeerCopy>> = BTreeMap::new();
         for node in told.iter().copied() {
             let before = streams.iter().filter(|stream| stream.view.before().has(node));
             let before: Vec<Generation> = before.map(|stream| stream.generation).collect();
@@ -173,7 +173,7 @@ impl ClusterControl {
                 false => self.repairer.take_over_idle(before, node).await.unwrap_or_default(),
             };
             for stream in copied {
-                done.entry(stream).or_default().insert(node);
+                done.entry(stream).or_default().insert(node, PeerCopy::Whole);
             }
         }
         let copied = stream::iter(streams)
@@ -182,35 +182,31 @@ impl ClusterControl {
                 self.copy_stream(stream, told, done)
             })
             .buffer_unordered(HANDOVER_STREAMS_AT_ONCE);
-        let is_missing = copied.any(|copied| {
-            let is_missing =
-                copied.is_some_and(|(view, by)| !self.repairer.is_all_told(&view, &by));
-            async move { is_missing }
-        });
-        !is_missing.await
+        copied.all(std::future::ready).await
     }
 
-    /// Copies a stream from those of its replicas that are in `told` and not yet `done`. Returns all from
-    /// which it is copied now; `None`: the stream was deleted meanwhile.
+    /// Copies a stream from those of its replicas that are in `told` and not yet `done`. Returns whether
+    /// nothing can be missing.
     async fn copy_stream(
         &self,
         stream: StreamRef,
         told: &BTreeSet<NodeId>,
-        mut done: BTreeSet<NodeId>,
-    ) -> Option<(View, BTreeSet<NodeId>)> {
-        let left = |node: &NodeId| told.contains(node) && !done.contains(node);
+        mut done: BTreeMap<NodeId, PeerCopy>,
+    ) -> bool {
+        let left = |node: &NodeId| told.contains(node) && !done.contains_key(node);
         let left: Vec<NodeId> = stream.view.before().replicas().into_iter().filter(left).collect();
         for node in left {
             match self.repairer.take_over(&stream.anew(), node).await {
-                Ok(()) => drop(done.insert(node)),
+                Ok(copy) => drop(done.insert(node, copy)),
                 Err(error) => {
                     let stream = stream.generation;
                     tracing::info!(%error, %node, %stream, "a stream is not copied yet");
                 }
             }
         }
-        // One that was deleted meanwhile needs no copies.
-        self.coordinator.stream_of(stream.generation).map(|_| (stream.view, done))
+        // A stream that was deleted meanwhile needs no copies.
+        self.coordinator.stream_of(stream.generation).is_none()
+            || self.repairer.is_all_copied(&stream, &done)
     }
 
     /// Reports in the layout that this node has copied all it had to. The last node to do so ends the

@@ -1,7 +1,7 @@
 //! Taking over a replica's part: repair towards a new layout [R2, R49].
 
 use super::Repairer;
-use super::{ATTEMPTS_MAX, RepairAnswer, RepairError, RepairRequest};
+use super::{ATTEMPTS_MAX, PeerCopy, RepairAnswer, RepairError, RepairRequest};
 use crate::base::ids::{Generation, NodeId, SubscriptionId};
 use crate::layout::view::View;
 use crate::protocol::op::ReplicaRefusal;
@@ -14,7 +14,7 @@ use crate::replication::replica::stream_cell::StreamCell;
 use crate::store::WriteClass;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Streams that are read from the disk at once for one answer.
@@ -46,27 +46,61 @@ impl Repairer {
     /// decided. Replicas whose disks are lost and given up do not count as missing.
     #[must_use]
     pub fn is_all_told(&self, view: &View, by: &BTreeSet<NodeId>) -> bool {
-        let (before, now) = (view.before(), self.coordinator.layouts().now());
+        covers(&view.before(), by) || self.is_none_left(view, |node| by.contains(node))
+    }
+
+    /// Whether this node has all of a stream that the replicas before a change have decided, after it has
+    /// copied from these replicas. A damaged copy may lack what it voted for, so it counts only if no other
+    /// replica is left to ask [R13].
+    #[must_use]
+    pub fn is_all_copied(&self, stream: &StreamRef, from: &BTreeMap<NodeId, PeerCopy>) -> bool {
+        let is_whole = |node: &NodeId| match *node == self.replica.node() {
+            true => self.is_whole_here(stream.generation),
+            false => from[node] == PeerCopy::Whole,
+        };
+        covers(&stream.view.before(), &from.keys().copied().filter(is_whole).collect())
+            || self.is_none_left(&stream.view, |node| from.contains_key(node))
+    }
+
+    /// Whether each replica before a change was asked, or is lost and given up.
+    fn is_none_left(&self, view: &View, is_asked: impl Fn(&NodeId) -> bool) -> bool {
+        let now = self.coordinator.layouts().now();
         let is_lost = |node: &NodeId| {
             let change = now.seats.change.as_ref();
             change.is_some_and(|it| it.lost.contains(node)) && !self.coordinator.is_up(*node)
         };
-        let is_told = |node: &NodeId| by.contains(node) || is_lost(node);
-        covers(&before, by) || before.replicas().iter().all(is_told)
+        view.before().replicas().iter().all(|node| is_asked(node) || is_lost(node))
+    }
+
+    /// Whether no damage is known in this node's copy of a stream.
+    fn is_whole_here(&self, stream: Generation) -> bool {
+        let is_whole = |state: &mut Stream| state.doubted().is_empty() && state.count_holes() == 0;
+        !self.replica.damaged().has(stream)
+            && self.replica.loaded_cell(stream).is_none_or(|cell| cell.decide(is_whole))
     }
 
     /// Copies from another replica all that this node needs to become a replica of a stream: what repair
-    /// brings, and the running leases.
+    /// brings, and the running leases. Returns whether that replica could give all of its messages.
     ///
     /// # Errors
     /// [`RepairError`]; what was taken over stays, and doing it again is safe.
-    pub async fn take_over(&self, stream: &StreamRef, from: NodeId) -> Result<(), RepairError> {
-        self.catch_up(stream, from).await?;
+    pub async fn take_over(
+        &self,
+        stream: &StreamRef,
+        from: NodeId,
+    ) -> Result<PeerCopy, RepairError> {
+        let copy = self.take_in_from(stream, from, false).await?;
         let cell = self.replica.cell(stream.generation).await?;
         for reader in cell.decide(|state| state.readers()) {
             self.take_over_leases(&cell, from, reader).await?;
         }
-        Ok(())
+        // The other replica may have found damaged messages only when it read them for this node.
+        let request = RepairRequest::Summary(stream.generation);
+        let RepairAnswer::Summary(theirs) = self.ask_repair(from, request).await? else {
+            return Err(RepairError::NoAnswer);
+        };
+        let has_them = cell.decide(|state| theirs.holes.iter().all(|dot| state.is_known(dot)));
+        Ok(if has_them { copy } else { PeerCopy::Suspect })
     }
 
     /// Takes over many streams at once: those in which nothing is open at the other replica. Returns which

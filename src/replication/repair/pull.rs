@@ -44,11 +44,11 @@ struct Lacking {
 }
 
 /// The state of the copy that a replica has caught up with.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum PeerCopy {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerCopy {
     /// The peer knows of every message that it has stored.
     Whole,
-    /// The peer may have lost messages, and cannot tell which [R13].
+    /// The peer may have lost messages, so a message that it did not give may still exist [R13].
     Suspect,
 }
 

@@ -1,13 +1,13 @@
 //! Damaged streams are copied anew from the other replicas.
 
-use super::{RepairAnswer, RepairRequest, Repairer};
+use super::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
 use crate::base::clock::Clock;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::{COMPARE_PERIOD, OPERATION_TIME};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::damaged::{Stage, mark};
 use crate::replication::replica::settings;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// After this time all operations that had begun before are over, even if a clock runs a little fast.
@@ -67,13 +67,15 @@ impl Repairer {
         if Duration::from_millis(now_ms.saturating_sub(since_ms)) < OPERATIONS_OVER {
             return Ok(());
         }
-        let mut by = BTreeSet::new();
+        let mut from = BTreeMap::new();
         for node in others {
-            if self.take_over(&stream.anew(), node).await.is_ok() {
-                by.insert(node);
+            if let Ok(copy) = self.take_over(&stream.anew(), node).await {
+                from.insert(node, copy);
             }
         }
-        if !self.is_all_told(&stream.view, &by) {
+        // This node's own rows are removed: it has nothing to add.
+        from.insert(replica.node(), PeerCopy::Suspect);
+        if !self.is_all_copied(stream, &from) {
             return Err("too few of the other replicas answer");
         }
         if self.coordinator.layouts().now().id != stream.view.id() {

@@ -119,3 +119,37 @@ async fn g19_grouped_sends_go_on_while_the_copy_of_the_dispatcher_is_damaged() {
         assert!(matches!(sent, Stored::Done { .. }), "at {node}: {sent:?}");
     }
 }
+
+/// A message is stored at two replicas. The dispatcher has lost it, the other one is away.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_f27_a_dispatcher_that_cannot_tell_what_it_lost_does_not_count_itself() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.kill(b);
+    three.send_at(a, Outgoing::plain(content("one")), true).await;
+    three.revive(b).await;
+    three.lose_names(a).await;
+    three.kill(c);
+    assert_eq!(three.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
+}
+
+/// A message is stored at two replicas and damaged at one of them. A copy from the damaged replica and the
+/// third one is a copy from a majority, and lacks the message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r2_r13_a_copy_from_a_damaged_replica_does_not_end_a_handoff() {
+    for are_names_lost in [true, false] {
+        let three = Three::start().await;
+        let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+        three.kill(a);
+        three.send_at(b, Outgoing::plain(content("one")), true).await;
+        three.revive(a).await;
+        match are_names_lost {
+            true => three.lose_names(b).await,
+            false => three.damage(b).await,
+        }
+        assert!(!three.take_over(a, &[b]).await, "names lost: {are_names_lost}");
+        assert_eq!(three.count(a).await, 0);
+        assert!(three.take_over(a, &[b, c]).await);
+        assert_eq!(three.count(a).await, 1);
+    }
+}
