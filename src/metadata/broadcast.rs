@@ -265,7 +265,8 @@ impl Homes {
     async fn free_forgotten(self: &Arc<Self>, bucket: u8, known: &[Version]) -> Option<()> {
         let known: BTreeSet<&RecordKey> = known.iter().map(|(key, _)| key).collect();
         for (key, _) in self.parts.catalog.versions(bucket) {
-            if !known.contains(&key) {
+            // Homes of which most are lost and given up cannot answer.
+            if !known.contains(&key) && self.may_decide(&key) {
                 self.confirm(&key).await.ok()?;
             }
         }

@@ -228,7 +228,8 @@ impl Homes {
     }
 
     /// Takes over records that another node reports as decided. One that is not known here and not above
-    /// the floor may be of a name that was forgotten since: its homes are asked first.
+    /// the floor may be of a name that was forgotten since: its homes are asked first. If most of them are
+    /// lost and given up, the report is the best evidence that is left.
     ///
     /// # Errors
     /// As the store says; [`ChangeError::NoQuorum`] when the homes do not answer.
@@ -238,7 +239,7 @@ impl Homes {
     ) -> Result<(), ChangeError> {
         let floor = self.floors.get().version;
         let is_old = |(key, record): &Named| {
-            record.version <= floor && self.parts.catalog.get(key).is_none()
+            record.version <= floor && self.parts.catalog.get(key).is_none() && self.may_decide(key)
         };
         let (old, sure): (Vec<_>, Vec<_>) = records.into_iter().partition(is_old);
         // Their homes are asked: a name may have ended since, and this node may have forgotten that.

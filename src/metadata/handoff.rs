@@ -98,7 +98,7 @@ impl Homes {
     /// Whether a majority of a record's homes still has its disks. Otherwise the new homes decide what the
     /// remaining ones have accepted, once they have copied it. A home that was given up counts as long as it
     /// seems alive, because it still votes.
-    fn may_decide(&self, key: &RecordKey) -> bool {
+    pub(super) fn may_decide(&self, key: &RecordKey) -> bool {
         let (now, homes) = (self.parts.layouts.now(), self.view_of(key).before());
         let Some(change) = &now.seats.change else { return true };
         let votes = |node: &NodeId| {
@@ -219,15 +219,39 @@ mod tests {
             let states = vec![(key.clone(), Acceptor { promised, accepted })];
             home.homes.acceptors.merge(Floor::default(), states).await.unwrap();
         }
+        newcomer.take_over(second, replace(&all, old, new).await).await.unwrap();
+        newcomer.homes.acceptors.read(&key).await.unwrap()
+    }
+
+    /// Puts a layout into force in which a member is given up and replaced. Returns its view.
+    async fn replace(all: &[Arc<Registers>], old: NodeId, new: NodeId) -> ViewId {
         let order = Order::Replace { old, new, zone: None };
-        let next = survivor.homes.parts.layouts.now().seats.ordered(order, |_| true).unwrap();
-        for node in &all {
-            let layout = (RecordKey::layout(), record(Value::Layout(next.clone())));
-            node.homes.learn(vec![layout]).await.unwrap();
+        let next = all[0].homes.parts.layouts.now().seats.ordered(order, |_| true).unwrap();
+        let (generation, value) = (Generation([0; 16]), Value::Layout(next.clone()));
+        let layout = Arc::new(Record { generation, version: 1, state: State::Live, value });
+        for node in all {
+            node.homes.learn(vec![(RecordKey::layout(), layout.clone())]).await.unwrap();
             node.homes.parts.layouts.after(1).await;
         }
-        newcomer.take_over(second, next.id()).await.unwrap();
-        newcomer.homes.acceptors.read(&key).await.unwrap()
+        next.id()
+    }
+
+    /// Each of the two nodes knows a name that the other one lacks, and that may have been forgotten.
+    #[tokio::test]
+    async fn r2_f28_a_handoff_does_not_wait_for_homes_that_are_given_up() {
+        let (nodes, [old, second], new) = (Nodes::default(), MEMBERS, NodeId(3));
+        let all = [old, second, new].map(|node| nodes.start(node));
+        let [_, survivor, newcomer] = &all;
+        nodes.lose(old);
+        let view = replace(&all, old, new).await;
+        let _ = newcomer.homes.floors.raise(Floor { version: 9, ..Floor::default() });
+        for (node, name) in [(survivor, "told"), (newcomer, "known")] {
+            let (key, Draft { generation, state, value }) = queue(name);
+            let record = Arc::new(Record { generation, version: 1, state, value });
+            node.homes.learn(vec![(key, record)]).await.unwrap();
+        }
+        newcomer.take_over(second, view).await.unwrap();
+        assert!(newcomer.catalog().live(&queue("told").0).is_some());
     }
 
     #[tokio::test]
