@@ -273,10 +273,16 @@ async fn take_names(
         }
         match registers.catalog().get(key) {
             None => take_record(registers, key, 0, record, taken).await,
-            Some(known) if known.state != State::Live => {}
+            // Versions of a name never start again, so a later one was made after the deletion [F8].
+            Some(known) if known.state == State::Free => {
+                if known.generation != record.generation && recovering::is_later(record, &known) {
+                    take_record(registers, key, known.version, record, taken).await;
+                }
+            }
             Some(known) if known.generation != record.generation => {
                 taken.left_out.push(format!("{}: another one of that name is here", shown(key)));
             }
+            Some(known) if known.state != State::Live => {}
             // Topics and subscriptions are put into force anew.
             Some(_) if matches!(key.kind, Kind::Readers | Kind::Subscription) => {}
             Some(known) if known.value != record.value && recovering::is_later(record, &known) => {
@@ -444,5 +450,20 @@ mod tests {
         assert!(taken.ended.is_empty(), "a seal that is not later may have been lifted");
         take_deletions(&registers, &ended(State::Free), &mut taken).await;
         assert_eq!(taken.ended, ["Queue q"]);
+    }
+
+    #[tokio::test]
+    async fn g17_a_name_that_was_deleted_here_and_made_anew_in_another_copy_is_taken() {
+        let (registers, mut taken) = (registers_alone(NodeId(1), scratch()), TakenIn::default());
+        let (key, draft) = queue("q");
+        let deleted = Draft { generation: Generation([9; 16]), ..draft };
+        registers.change(key.clone(), 0, deleted.clone()).await.unwrap();
+        let free = Draft { state: State::Free, value: Value::Nothing, ..deleted };
+        registers.change(key.clone(), 1, free).await.unwrap();
+        for (version, is_taken) in [(1, false), (3, true)] {
+            let copy = copy_with_queue(version, 100);
+            take_names(&registers, &copy, &Tombstones::new(), &mut taken).await;
+            assert_eq!(registers.catalog().live(&key).is_some(), is_taken, "version {version}");
+        }
     }
 }
