@@ -18,8 +18,9 @@ x-settings: &settings
   TERTULIA_CLUSTER__BOOTSTRAP_EXPECT: "3"
   TERTULIA_CLUSTER__LISTEN: 0.0.0.0:7421
   TERTULIA_HTTP__LISTEN: 0.0.0.0:7420
-  # Ports are published on this machine's loopback alone. Elsewhere name a first admin instead.
-  TERTULIA_AUTH__REGISTRATION: open
+  TERTULIA_HTTP__CERTIFICATE_NAMES: node-1,node-2,node-3
+  # For Prometheus. Ports are published on this machine's loopback alone; elsewhere give it an API key instead.
+  TERTULIA_HTTP__METRICS: all
 
 services:
   node-1:
@@ -48,7 +49,9 @@ services:
   trust:
     <<: *node
     restart: "no"
-    environment: { TERTULIA_SECRET: "${TERTULIA_SECRET}" }
+    environment:
+      TERTULIA_SECRET: ${TERTULIA_SECRET}
+      TERTULIA_HTTP__CERTIFICATE_NAMES: node-1,node-2,node-3
     entrypoint: ["sh", "-c", "tertulia ca > /trust/ca.pem"]
     healthcheck: { disable: true }
     volumes: ["trust:/trust"]

@@ -6,7 +6,7 @@ info:
 
     Parameters go into the query string; `POST` also takes them as a form or as JSON, which keeps passwords out of URLs. Every answer has a `message`, a sentence in Spanish; with `Accept: text/plain` it is the bare text. Any request may go to any node.
 
-    The session is the `token` of `registerUser` or `loginUser`: send it as Bearer, or as the cookie `tertulia_session` that they set; a name and password by HTTP Basic work too. 401 means that there is no live session, and comes before everything else.
+    The session is the `token` of `registerUser` or `loginUser`: send it as Bearer, or as the cookie `__Host-tertulia_session` that they set; a name and password by HTTP Basic work too. 401 means that there is no live session, and comes before everything else.
   version: 0.1.0
   contact:
     name: Tertulia
@@ -26,7 +26,7 @@ paths:
       - mom
       summary: Register and log in
       description: |-
-        Answers a session token, which is also set as the cookie `tertulia_session`.
+        Answers a session token, which is also set as the cookie `__Host-tertulia_session`.
 
         Public: needs no session.
       operationId: registerUser
@@ -204,7 +204,7 @@ paths:
       - mom
       summary: Log in
       description: |-
-        Answers a session token, which is also set as the cookie `tertulia_session`.
+        Answers a session token, which is also set as the cookie `__Host-tertulia_session`.
 
         Public: needs no session.
       operationId: loginUser
@@ -2424,5 +2424,5 @@ components:
     cookie:
       description: The same token as a cookie, which a login sets.
       in: cookie
-      name: tertulia_session
+      name: __Host-tertulia_session
       type: apiKey

@@ -42,7 +42,7 @@ paths:
       - users
       summary: Register a user
       description: |-
-        The first user of a cluster that has no configured administrator becomes one.
+        While a cluster has no administrator, a user becomes one by registering with `setup_token`, or on the machine of a node that listens on a loopback address.
 
         Public while registration is open, else for administrators. Credentials are not needed, but wrong ones are refused.
       operationId: register_user
@@ -276,7 +276,7 @@ paths:
       - users
       summary: Change a user
       description: |-
-        Yourself: the password only, with `current_password`. A new password, or `disabled`, ends the user's other sessions.
+        Yourself: the password only, with `current_password`. A new password, or `disabled`, ends the user's other sessions. A new password also ends the API keys, unless `keep_api_keys`.
 
         Needs: that user, or an administrator.
       operationId: update_user
@@ -392,7 +392,7 @@ paths:
           minLength: 1
           pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
         in: query
-        description: Who gets them, with `owned=transfer`.
+        description: Who gets them, with `owned=transfer`. Only administrators may transfer.
         required: false
       - name: If-Match
         schema:
@@ -471,6 +471,8 @@ paths:
           $ref: '#/components/responses/400_malformed'
         '401':
           $ref: '#/components/responses/401_bad-credentials'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
         '408':
           $ref: '#/components/responses/408_body-timeout'
         '413':
@@ -1734,7 +1736,7 @@ paths:
       - queues
       summary: Grant rights on a queue
       description: |-
-        Replaces what that user was granted before.
+        Replaces what that user was granted before. An API key grants only rights that are among its scopes.
 
         Needs: the queue's owner, or an administrator.
       operationId: put_queue_grant
@@ -4784,7 +4786,10 @@ paths:
       tags:
       - operations
       summary: Numbers about the node, in Prometheus' text format
-      description: 'Public: needs no credentials.'
+      description: |-
+        Unless the setting `http.metrics` says otherwise, only a client on the node's own machine is answered without credentials. An administrator also gets the quotas of users, and their use.
+
+        Public: needs no credentials.
       operationId: get_metrics
       security: []
       responses:
@@ -4799,12 +4804,16 @@ paths:
                 type: string
               example: |
                 tertulia_http_connections 1
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
         '413':
           $ref: '#/components/responses/413_too-large'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
         '500':
           $ref: '#/components/responses/500_internal'
         '503':
-          $ref: '#/components/responses/503_overloaded'
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
 components:
   schemas:
     ApiKeyCreated:
@@ -5989,6 +5998,12 @@ components:
           description: 8 to 128 characters, and not the name.
           minLength: 8
           maxLength: 128
+        setup_token:
+          type: string
+          format: password
+          description: |-
+            For the first administrator: the text of the file `setup-token` in the data folder of any node.
+            Not needed on the machine of a node that listens on a loopback address.
       additionalProperties: false
     ReleaseItem:
       type: object
@@ -6401,7 +6416,7 @@ components:
         routing_key:
           type: string
           description: |-
-            Words joined by `.`: `*` stands for exactly one word, `#` for any number. Default: any
+            Up to 16 words joined by `.`: `*` stands for exactly one word, `#` for any number. Default: any
             routing key, or none.
           minLength: 1
           maxLength: 255
@@ -6626,7 +6641,7 @@ components:
       type: object
       description: |-
         Changes to a user: what is absent stays. Yourself: the password only, with `current_password`.
-        A new password, or `disabled`, ends the user's other sessions.
+        A new password, or `disabled`, ends the user's other sessions; a new password also the API keys.
       properties:
         password:
           type: string
@@ -6650,7 +6665,64 @@ components:
         disabled:
           type: boolean
           description: Whether no credential of the user is accepted (administrators only).
+        keep_api_keys:
+          type: boolean
+          description: 'With a new password: the user''s API keys stay valid. Default: false.'
+        quotas:
+          description: New quotas (administrators only). An absent one stays, and 0 removes one.
+          allOf:
+          - $ref: '#/components/schemas/UserQuotas'
       additionalProperties: false
+    UserQuotas:
+      type: object
+      description: |-
+        Limits that an administrator has set for a user. Beyond one, requests are answered 429, with the quota's
+        name in `errors`.
+      properties:
+        messages:
+          type: integer
+          format: int64
+          description: Messages in all queues and topics that the user owns, whoever has sent them.
+          minimum: 0
+          maximum: 9007199254740991
+        bytes:
+          type: integer
+          format: int64
+          description: Bytes of these messages.
+          minimum: 0
+          maximum: 9007199254740991
+        queues:
+          type: integer
+          format: int64
+          description: Queues and topics that the user owns.
+          minimum: 0
+          maximum: 9007199254740991
+        requests_per_second:
+          type: integer
+          format: int64
+          description: Requests and WebSocket frames in a second, at each node.
+          minimum: 0
+          maximum: 9007199254740991
+    UserUsage:
+      type: object
+      description: What the queues and topics of a user hold. The count may be a second old.
+      required:
+      - messages
+      - bytes
+      - queues
+      properties:
+        messages:
+          type: integer
+          format: int64
+          description: Messages, dead letters included.
+        bytes:
+          type: integer
+          format: int64
+          description: Bytes of these messages, as they are kept.
+        queues:
+          type: integer
+          format: int64
+          description: Queues and topics.
     UserView:
       type: object
       description: A user.
@@ -6673,6 +6745,14 @@ components:
         disabled:
           type: boolean
           description: Whether no credential of the user is accepted.
+        quotas:
+          description: 'The user''s quotas; absent: there are none.'
+          allOf:
+          - $ref: '#/components/schemas/UserQuotas'
+        usage:
+          description: What the user holds. Only from `get_user`, and from `get_current_user` if there are quotas.
+          allOf:
+          - $ref: '#/components/schemas/UserUsage'
         created_at:
           type: string
           format: date-time

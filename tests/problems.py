@@ -746,10 +746,11 @@ def people(client, alice, bob):
                    field="password")
     for query, field in (("owned=transfer", "new_owner"), ("new_owner=alice", "new_owner"),
                          ("owned=transfer&new_owner=bob", "new_owner")):
-        client.problem("validation", "DELETE", f"/v1/users/bob?{query}", auth=bob,
+        client.problem("validation", "DELETE", f"/v1/users/bob?{query}", auth=alice,
                        field=f"query.{field}")
     client.problem("user-not-found", "DELETE", "/v1/users/bob?owned=transfer&new_owner=nobody",
-                   auth=bob)
+                   auth=alice)
+    client.problem("forbidden", "DELETE", "/v1/users/bob?owned=transfer&new_owner=alice", auth=bob)
     client.ok(201, "PUT", "/v1/queues/bobs", {}, bob)
     client.problem("still-owns", "DELETE", "/v1/users/bob", auth=bob)
     client.problem("still-owns", "DELETE", "/v1/users/bob", auth=alice)

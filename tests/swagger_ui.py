@@ -249,9 +249,9 @@ def walk(ui, screenshot):
     print("  reload")
     ui.dialog()
     ui.is_authorized("basic", False)
-    ui.is_authorized("bearer", True)
+    ui.is_authorized("bearer", False)
     ui.leave_dialog()
-    ui.run("get_current_user", 200, bearer)
+    want(ui.page.evaluate("localStorage.length") == 0, "the page keeps something in the browser")
 
 
 def end(*_):

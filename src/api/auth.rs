@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use poem::http::header::AUTHORIZATION;
 use poem::{FromRequest, Request, RequestBody};
 use std::ops::Deref;
+use std::time::Duration;
 use zeroize::Zeroizing;
 
 /// The caller, checked, with the request's scope.
@@ -98,8 +99,30 @@ async fn authenticate(request: &Request, here: &Here) -> Result<Option<Caller>, 
     Ok(caller)
 }
 
+/// For how long the caller that a request was admitted for is believed. A request whose body took longer is
+/// authenticated again: its credential may have ended meanwhile [R45].
+const ADMITTED_TIME: Duration = Duration::from_millis(50);
+
+/// The caller that the request was admitted for a moment ago.
+fn just_admitted(here: &Here) -> Option<Caller> {
+    let (caller, at) = here.admitted.get()?;
+    (at.elapsed() < ADMITTED_TIME).then(|| caller.clone())
+}
+
 /// The caller of a request. The scopes of its API key are not checked here.
 pub(super) async fn identify(request: &Request, here: &Here) -> Result<Option<Caller>, Problem> {
+    match just_admitted(here) {
+        Some(caller) => Ok(Some(caller)),
+        // Boxed: few requests get here, and all would carry the size of this future.
+        None => Box::pin(authenticate_header(request, here)).await,
+    }
+}
+
+/// The caller by the request's `Authorization` header; `None`: it has none.
+pub(super) async fn authenticate_header(
+    request: &Request,
+    here: &Here,
+) -> Result<Option<Caller>, Problem> {
     let mut headers = request.headers().get_all(AUTHORIZATION).iter();
     let Some(header) = headers.next() else { return Ok(None) };
     let credentials = match (header.to_str(), headers.next()) {

@@ -22,7 +22,7 @@ const JSON: &str = "application/json";
 /// A request's body: checked against the schema and the bounds.
 pub struct Body<T>(pub T);
 
-impl<'a, T: DeserializeOwned + Validate + Type> ApiExtractor<'a> for Body<T> {
+impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for Body<T> {
     const TYPES: &'static [ApiExtractorType] = &[ApiExtractorType::RequestObject];
     type ParamType = ();
     type ParamRawType = ();
@@ -52,7 +52,7 @@ impl<'a, T: DeserializeOwned + Validate + Type> ApiExtractor<'a> for Body<T> {
         if json.is_none() && !bytes.is_empty() {
             return Err(unsupported().into());
         }
-        Ok(Self(decode(&bytes)?))
+        Ok(Self(here.app.parsers.run(bytes.len(), move || decode(&bytes)).await?))
     }
 }
 

@@ -172,6 +172,7 @@ async fn answers_leave_absent_fields_out() {
         receive_count: 1,
         failure_count: 0,
         fence: 1,
+        memory: None,
         lease_expires_ms: receipt.map(|_| 0),
         lease_remaining_ms: receipt.map(|_| 5),
     };

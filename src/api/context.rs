@@ -4,7 +4,7 @@ use super::Shared;
 use super::legacy::{MomCall, Row};
 use super::spec::operations::Operation;
 use crate::base::limits;
-use crate::broker::Origin;
+use crate::broker::{Caller, Origin};
 use poem::{FromRequest, Request, RequestBody};
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -27,6 +27,10 @@ pub struct Scope {
     pub query: Vec<(String, String)>,
     /// Where the request comes from.
     pub address: IpAddr,
+    /// The request was made on this machine, and no other machine can reach the node.
+    pub is_local: bool,
+    /// The caller of a private route as it was admitted, and when.
+    pub admitted: OnceLock<(Caller, Instant)>,
     /// The caller's name, once it is known; for the log.
     pub user: OnceLock<String>,
     /// When the answer is due.
@@ -63,6 +67,18 @@ impl Scope {
         self.operation.is_some_and(|row| !row.is_read()) || self.mom.is_some_and(MomCall::writes)
     }
 
+    /// Whether the request writes, or takes a message by `GET` as one of the MOM routes does.
+    #[must_use]
+    pub fn changes_something(&self) -> bool {
+        self.writes() || self.mom_row().is_some_and(|row| !row.is_safe())
+    }
+
+    /// Whether the request asks if the node lives or is ready. It is answered however loaded the node is.
+    #[must_use]
+    pub fn is_probe(&self) -> bool {
+        self.operation.is_some_and(|row| matches!(row.id, "get_liveness" | "get_readiness"))
+    }
+
     /// Whether the request needs credentials.
     #[must_use]
     pub fn is_private(&self) -> bool {
@@ -81,13 +97,6 @@ impl Scope {
         }
     }
 
-    /// Whether the body may be larger than one without credentials; `declared`: its `Content-Length`.
-    #[must_use]
-    pub fn may_be_large(&self, declared: Option<usize>) -> bool {
-        let takes_body = || self.operation.is_some_and(|row| row.body) || self.mom.is_some();
-        declared.map_or_else(takes_body, |bytes| bytes > limits::PUBLIC_BODY_BYTES_MAX)
-    }
-
     /// Whether clients make this request for every message.
     #[must_use]
     pub fn is_about_messages(&self) -> bool {
@@ -102,7 +111,11 @@ impl Scope {
     /// Where the request comes from, as the broker knows it.
     #[must_use]
     pub fn origin(&self) -> Origin {
-        Origin { address: self.address, request_id: self.request_id.as_str().into() }
+        Origin {
+            address: self.address,
+            request_id: self.request_id.as_str().into(),
+            is_local: self.is_local,
+        }
     }
 }
 

@@ -1,6 +1,9 @@
 //! CORS: scripts of other web pages may call only from origins that the settings list.
 
+use super::context::Here;
+use super::problem::Problem;
 use super::spec::routes::{self, Route};
+use super::{CONNECT, codes, site};
 use poem::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_METHOD,
@@ -25,6 +28,22 @@ pub fn origin(listed: &[String], request: &Request) -> Option<HeaderValue> {
     }
     let origin = request.headers().get(ORIGIN)?;
     listed.iter().any(|one| origin == one.as_str()).then(|| origin.clone())
+}
+
+/// Refuses the request of a page whose origin is not listed, unless it only reads what is public. A browser
+/// hides the answer from such a page, but sends its forms and images with whatever credentials it has.
+#[must_use]
+pub fn refusal(request: &Request, here: &Here) -> Option<Problem> {
+    let is_harmless =
+        !here.is_private() && !here.changes_something() && request.uri().path() != CONNECT;
+    if is_harmless
+        || !site::is_cross_origin(request)
+        || origin(&here.app.cors_origins, request).is_some()
+    {
+        return None;
+    }
+    let detail = "web pages of this origin may not call this node; see http.cors_origins";
+    Some(Problem::new(codes::FORBIDDEN, detail))
 }
 
 /// The answer to the preflight request of a browser.

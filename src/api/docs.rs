@@ -2,6 +2,8 @@
 //! once per process, when its first node starts; the same bytes have the same etag.
 
 use super::{legacy, spec};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use poem::http::StatusCode;
 use poem::http::header::{
@@ -19,10 +21,17 @@ const STYLE: &str = "\
     @media(max-width:760px){.swagger-ui .opblock .opblock-summary-operation-id{display:none}}\
     .swagger-ui .renderedMarkdown code{padding:1px 4px}";
 
-/// Only what the page brings itself, and calls to this node.
-const CSP: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; \
-    img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
-    frame-ancestors 'none'";
+/// Only what the page brings itself, and calls to this node. Its scripts are named by their hashes.
+fn policy(scripts: &[String]) -> HeaderValue {
+    let hash = |script: &String| format!(" 'sha256-{}'", STANDARD.encode(Sha256::digest(script)));
+    let hashes: String = scripts.iter().map(hash).collect();
+    let policy = format!(
+        "default-src 'none'; script-src{}; style-src 'unsafe-inline'; img-src data:; \
+        connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        if hashes.is_empty() { " 'none'" } else { &hashes }
+    );
+    HeaderValue::try_from(policy).expect("base64 is fine in a header")
+}
 
 /// Adds the document's and the UI's routes.
 pub fn routes(route: Route) -> Route {
@@ -43,8 +52,9 @@ struct Document {
 
 impl Document {
     fn new(title: &str, json: String, yaml: String) -> Self {
+        let (html, scripts) = page(title, &json);
         Self {
-            page: File::new("text/html; charset=utf-8", page(title, &json)),
+            page: File { policy: policy(&scripts), ..File::new("text/html; charset=utf-8", html) },
             json: File::new("application/json", json),
             yaml: File::new("application/yaml", yaml),
         }
@@ -70,6 +80,7 @@ fn redirect(to: &str) -> Response {
 struct File {
     content_type: &'static str,
     etag: HeaderValue,
+    policy: HeaderValue,
     bytes: Bytes,
 }
 
@@ -78,11 +89,11 @@ impl File {
         let digest = Sha256::digest(&text);
         let etag = format!("\"{:032x}\"", u128::from_be_bytes(std::array::from_fn(|i| digest[i])));
         let etag = HeaderValue::try_from(etag).expect("hexadecimal digits are fine in a header");
-        Self { content_type, etag, bytes: text.into() }
+        Self { content_type, etag, policy: policy(&[]), bytes: text.into() }
     }
 
     fn endpoint(self) -> impl Endpoint {
-        let Self { content_type, etag, bytes } = self;
+        let Self { content_type, etag, policy, bytes } = self;
         make_sync(move |request: Request| {
             let known = request.headers().get(IF_NONE_MATCH).is_some_and(|value| value == etag);
             let mut response = if known {
@@ -93,7 +104,7 @@ impl File {
             let headers = response.headers_mut();
             headers.insert(ETAG, etag.clone());
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-            headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CSP));
+            headers.insert(CONTENT_SECURITY_POLICY, policy.clone());
             response
         })
         .boxed()
@@ -106,26 +117,32 @@ fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str> {
     Some(&rest[..rest.find(to)?])
 }
 
-/// Our page around Swagger UI's script and style, which `poem-openapi` bundles.
+/// Our page around Swagger UI's script and style, which `poem-openapi` bundles; and the texts of the
+/// page's scripts. Credentials are not remembered, because a browser would keep them in the clear.
 ///
 /// # Panics
 /// When the bundle is shaped otherwise, which a test would show.
-fn page(title: &str, spec_json: &str) -> String {
+fn page(title: &str, spec_json: &str) -> (String, [String; 2]) {
     let bundle = OpenApiService::new((), "", "").swagger_ui_html();
     let style = between(&bundle, "<style charset=\"UTF-8\">", "</style>");
     let script = between(&bundle, "<script charset=\"UTF-8\">", "</script>\n</head>");
     let (style, script) = style.zip(script).expect("the bundle has a style and a script");
     // A closing tag inside the script would end it.
     let spec = spec_json.replace("</", "<\\/");
-    format!(
+    let start = format!(
+        "\nSwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
+        displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n"
+    );
+    // A browser changes these characters before it hashes a script.
+    let script = script.replace("\r\n", "\n").replace('\0', "\u{fffd}");
+    let html = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
         <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n\
         <style>{style}{STYLE}</style>\n</head>\n<body>\n<div id=\"ui\"></div>\n<script>{script}</script>\n\
-        <script>\nSwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
-        displayOperationId: true,\n  persistAuthorization: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n\
-        }});\n</script>\n</body>\n</html>\n"
-    )
+        <script>{start}</script>\n</body>\n</html>\n"
+    );
+    (html, [script, start])
 }
 
 #[cfg(test)]
@@ -134,9 +151,9 @@ mod tests {
 
     #[test]
     fn the_page_is_whole_and_asks_no_other_host() {
-        let html = page("Tertulia", "{\"x\": \"</script>\"}");
+        let (html, _) = page("Tertulia", "{\"x\": \"</script>\"}");
         assert!(html.starts_with("<!DOCTYPE html>"));
-        assert!(html.contains("persistAuthorization: true") && html.len() > 1_000_000);
+        assert!(!html.contains("persistAuthorization: true") && html.len() > 1_000_000);
         assert!(html.contains("\"<\\/script>\""));
         assert_eq!(html.matches("</script>").count(), 2);
         for outside in ["src=\"http", "href=\"http", "@import", "url(http"] {

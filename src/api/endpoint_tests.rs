@@ -19,11 +19,13 @@ fn api(ready: Readiness) -> Api {
         node: NodeId(7),
         ready: watch::channel(ready).1,
         metrics: Arc::new(|| "x 1\n".to_owned()),
+        metrics_access: MetricsAccess::All,
         rng: Arc::new(SystemRng),
         clock: Arc::new(SystemClock),
         max_body_bytes: limits::BODY_BYTES_MAX,
         cors_origins: vec!["https://friend.example".to_owned()],
         trusted_proxies: Vec::new(),
+        spawn: Arc::new(crate::base::seams::SystemSpawn),
     }
 }
 
@@ -235,14 +237,19 @@ async fn other_pages_may_call_only_when_listed() {
     assert_eq!((seen.status, seen.header("access-control-allow-origin")), (405, ""));
 }
 
-/// An endpoint that runs `work` instead of the routes, behind the outermost middleware.
-fn behind<F, Fut>(work: F) -> BoxEndpoint<'static>
+// The credentials of the user of the endpoint that `behind` has made last in this test.
+thread_local!(static TOKEN: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) });
+
+/// An endpoint that runs `work` instead of the routes, behind the outermost middleware. From now on [`known`]
+/// gives the credentials of its user.
+async fn behind<F, Fut>(work: F) -> BoxEndpoint<'static>
 where
     F: Fn(Request) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = poem::Result<Response>> + Send + 'static,
 {
-    let work = Arc::new(work);
-    endpoint_behind(api(Readiness::Ready), |_| {
+    let (work, api) = (Arc::new(work), api(Readiness::Ready));
+    TOKEN.set(session_at(&api.broker, "ana").await);
+    endpoint_behind(api, |_| {
         poem::endpoint::make(move |request| {
             let work = work.clone();
             async move { work(request).await }
@@ -252,9 +259,17 @@ where
     })
 }
 
+/// Registers a user, and returns the value of an `Authorization` header with a session of it.
+async fn session_at(broker: &Broker, name: &str) -> String {
+    use crate::broker::testing::{HERE, PASSWORD, user};
+    user(broker, name).await;
+    let session = broker.access.log_in(name, PASSWORD, 60, HERE).await.unwrap();
+    format!("Bearer {}", session.token.as_str())
+}
+
 #[tokio::test]
 async fn panics_and_bare_statuses_become_problems() {
-    let panics = behind(|_| async { panic!("secret") });
+    let panics = behind(|_| async { panic!("secret") }).await;
     let seen = ask(&panics, known(get("/v1/queues"))).await;
     assert_eq!((seen.status, seen.problem().0.as_str()), (500, "internal"));
     assert!(!seen.body.contains("secret"));
@@ -262,18 +277,20 @@ async fn panics_and_bare_statuses_become_problems() {
         [(413, "too-large"), (408, "body-timeout"), (503, "overloaded"), (400, "malformed")];
     for (status, code) in cases {
         let status = StatusCode::from_u16(status).unwrap();
-        let fails = behind(move |_| async move { Err(poem::Error::from_string("why", status)) });
+        let fails =
+            behind(move |_| async move { Err(poem::Error::from_string("why", status)) }).await;
         let seen = ask(&fails, known(get("/v1/queues"))).await;
         assert_eq!((seen.status, seen.problem().0.as_str()), (status.as_u16(), code));
         assert_eq!(seen.json()["detail"], "why");
-        let bare = behind(move |_| async move { Ok(Response::builder().status(status).finish()) });
+        let bare =
+            behind(move |_| async move { Ok(Response::builder().status(status).finish()) }).await;
         assert_eq!(ask(&bare, known(get("/v1/queues"))).await.problem().0, code);
     }
 }
 
 #[tokio::test]
 async fn refused_heads_are_problems_and_go_no_further() {
-    let inside = behind(|_| async { panic!("a refused head came in") });
+    let inside = behind(|_| async { panic!("a refused head came in") }).await;
     for (refused, status, code) in
         [(HeadRefused::TooLarge, 431, "too-large"), (HeadRefused::Malformed, 400, "malformed")]
     {
@@ -288,12 +305,13 @@ async fn refused_heads_are_problems_and_go_no_further() {
 
 #[tokio::test]
 async fn a_write_whose_time_is_over_is_unknown() {
-    let slow = |method| {
+    let slow = async |method| {
         let endpoint = behind(|request: Request| async move {
             context::Here::of(&request).deadline.set(std::time::Duration::from_millis(5));
             std::future::pending().await
-        });
-        async move { ask(&endpoint, known(send(method, "/v1/queues/a", "application/json", ""))).await }
+        })
+        .await;
+        ask(&endpoint, known(send(method, "/v1/queues/a", "application/json", ""))).await
     };
     let seen = slow(Method::PUT).await;
     assert_eq!((seen.status, seen.problem().0.as_str()), (503, "not-enough-replicas"));
@@ -307,19 +325,20 @@ async fn a_write_whose_time_is_over_is_unknown() {
 async fn a_problem_outside_its_row_is_a_mistake_of_ours() {
     let odd = behind(|_| async {
         Err(problem::Problem::from(crate::broker::refusal::Refusal::Draining).into())
-    });
+    })
+    .await;
     ask(&odd, known(get("/v1/queues/a"))).await;
 }
 
 /// Adds credentials to a request.
 fn known(mut request: Request) -> Request {
-    request.headers_mut().insert("authorization", "Bearer of_something".parse().unwrap());
+    request.headers_mut().insert("authorization", TOKEN.with_borrow(|it| it.parse().unwrap()));
     request
 }
 
 #[tokio::test]
 async fn an_unauthenticated_request_does_not_reach_the_handler() {
-    let inside = behind(|_| async { panic!("a stranger came in") });
+    let inside = behind(|_| async { panic!("a stranger came in") }).await;
     let seen = ask(&inside, send(Method::PUT, "/v1/queues/a", "application/json", "{}")).await;
     assert_eq!((seen.status, seen.problem().0.as_str()), (401, "unauthenticated"));
     assert_eq!(seen.header("www-authenticate"), "Bearer");
@@ -330,13 +349,70 @@ async fn only_authenticated_callers_may_send_large_bodies() {
     let told = behind(|request: Request| async move {
         let limit = request.data::<httpd::body::BodyLimit>().map(|limit| limit.0);
         Ok(Response::builder().body(format!("{limit:?}")))
-    });
+    })
+    .await;
     let nothing = ask(&told, send(Method::POST, "/x", "text/plain", "")).await;
     assert_eq!(nothing.body, format!("{:?}", Some(limits::PUBLIC_BODY_BYTES_MAX)));
-    let inside = behind(|_| async { panic!("a stranger came in") });
+    let inside = behind(|_| async { panic!("a stranger came in") }).await;
     for (path, status) in [("/v1/queues/a/messages", 401), ("/sendMessage", 401)] {
-        let mut request = known(send(Method::POST, path, "application/json", "{}"));
+        let mut request = send(Method::POST, path, "application/json", "{}");
+        request.headers_mut().insert("authorization", "Bearer of_something".parse().unwrap());
         request.headers_mut().insert("content-length", "100000".parse().unwrap());
         assert_eq!(ask(&inside, request).await.status, status, "{path}");
     }
+}
+
+#[tokio::test]
+async fn a_query_of_too_many_parameters_is_refused_unread() {
+    let inside = behind(|_| async { Ok(Response::default()) }).await;
+    let query = |count| get(&format!("/livez?{}", vec!["a"; count].join("&")));
+    assert_eq!(ask(&inside, query(limits::PARAMETERS_MAX)).await.status, 200);
+    let seen = ask(&inside, query(limits::PARAMETERS_MAX + 1)).await;
+    assert_eq!(seen.problem(), ("validation".into(), "query".into()));
+}
+
+#[tokio::test]
+async fn a_page_of_another_origin_changes_nothing_on_any_route() {
+    let inside = behind(|_| async { panic!("a foreign page came in") }).await;
+    let of_api = spec::operations::OPERATIONS.iter().filter(|row| row.is_versioned());
+    let of_api = of_api.map(|row| (row.method, row.path.replace(['{', '}'], "")));
+    let of_mom = legacy::ROWS.iter().map(|row| (row.method, row.path.to_owned()));
+    let foreign = [
+        ("sec-fetch-site", "cross-site"),
+        ("sec-fetch-site", "same-site"),
+        ("origin", "https://localhost:7421"),
+        ("origin", "null"),
+    ];
+    for (method, path) in of_api.chain(of_mom).chain([("GET", CONNECT.to_owned())]) {
+        for (name, value) in foreign {
+            let mut request = known(send(method.parse().unwrap(), &path, "text/plain", ""));
+            request.headers_mut().insert("host", "localhost:7420".parse().unwrap());
+            request.headers_mut().insert(name, value.parse().unwrap());
+            assert_eq!(ask(&inside, request).await.status, 403, "{method} {path} {value}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn unread_answers_count_against_their_user_and_probes_are_always_answered() {
+    let api = api(Readiness::Ready);
+    let (memory, token) = (api.broker.memory.clone(), session_at(&api.broker, "ana").await);
+    let large = bytes::Bytes::from(vec![0; limits::USERS_BYTES_MAX / 5]);
+    let answer = poem::endpoint::make_sync(move |request: Request| {
+        let is_probe = request.uri().path() == "/livez";
+        Response::builder().body(if is_probe { "live".into() } else { large.clone() })
+    });
+    let endpoint = endpoint_behind(api, |_| answer.map_to_response().boxed());
+    TOKEN.set(token);
+    let mut unread = Vec::new();
+    for status in [200, 200, 503] {
+        unread.push(endpoint.call(known(get("/v1/queues"))).await.unwrap());
+        assert_eq!(unread[unread.len() - 1].status(), status);
+    }
+    let stranger = memory.of_stranger(std::net::Ipv4Addr::UNSPECIFIED.into());
+    let _all = stranger.reserve(limits::STRANGERS_BYTES_MAX / 2).unwrap();
+    assert_eq!(ask(&endpoint, login("{}")).await.problem().0, "overloaded");
+    assert_eq!(ask(&endpoint, get("/livez")).await.body, "live");
+    drop(unread);
+    assert_eq!(endpoint.call(known(get("/v1/queues"))).await.unwrap().status(), 200);
 }

@@ -2,7 +2,7 @@
 //! time, catches panics, turns errors into problems, sets the headers that every answer has, counts and
 //! logs.
 
-use super::auth::identify;
+use super::admission;
 use super::client_address::client_address;
 use super::codes;
 use super::context::{Deadline, Here, Scope};
@@ -11,18 +11,22 @@ use super::legacy::{self, MomCall};
 use super::problem::{self, Problem};
 use super::spec::operations::Operation;
 use super::spec::routes::{self, Route};
-use super::{Shared, spec};
+use super::{Shared, site, spec};
 use crate::base::ids::RequesterId;
+use crate::base::limits::PARAMETERS_MAX;
+use crate::base::memory::Reservation;
 use crate::base::seams::Rng;
 use crate::broker::refusal::Outcome;
-use crate::httpd::body::{BodyLimit, declared_bytes, discard};
+use crate::httpd::body::{BodyLimit, discard};
 use crate::httpd::refusal::HeadRefused;
 use crate::httpd::upgraded::Upgrades;
 use futures_util::FutureExt;
 use poem::http::header::{
-    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, EXPECT, HeaderName,
-    HeaderValue, TRANSFER_ENCODING,
+    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName,
+    HeaderValue, REFERRER_POLICY, STRICT_TRANSPORT_SECURITY, TRANSFER_ENCODING,
+    X_CONTENT_TYPE_OPTIONS,
 };
+use poem::http::uri::Scheme;
 use poem::http::{Method, StatusCode, Version};
 use poem::{Addr, Endpoint, Request, Response};
 use std::any::Any;
@@ -59,11 +63,18 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
         if let Some(bytes) = here.body_bytes_max() {
             request.set_data(BodyLimit(bytes));
         }
+        // A browser would insist on HTTPS for every port of localhost.
+        let is_strict = *request.scheme() == Scheme::HTTPS && !site::names_loopback(&request);
+        let mut held = None;
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
-            None => self.answer(request, &here, route).await,
+            None => self.answer(request, &here, route, &mut held).await,
         };
-        finish(&mut response, &here, origin);
+        if let Err(full) = admission::charge(&mut response, held, &here).await {
+            response = settle(admission::full(full), &here, route);
+            let _ = admission::charge(&mut response, None, &here).await;
+        }
+        finish(&mut response, &here, origin, is_strict);
         observe(&method, route, &here, response.status(), started);
         Ok(response)
     }
@@ -71,7 +82,8 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
 
 impl<E: Endpoint<Output = Response>> Front<E> {
     fn scope(&self, request: &Request, route: Option<Route>) -> Scope {
-        let query = request.uri().query().is_some().then(|| request.params().unwrap_or_default());
+        let is_read = request.uri().query().is_some() && !has_too_many_parameters(request);
+        let query = is_read.then(|| request.params().unwrap_or_default());
         let peer = match request.remote_addr().0 {
             Addr::SocketAddr(address) => address.ip(),
             _ => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -85,32 +97,36 @@ impl<E: Endpoint<Output = Response>> Front<E> {
             mom: route.filter(|route| route.operation.is_none()).and_then(|_| MomCall::of(request)),
             query: query.unwrap_or_default(),
             address,
+            is_local: site::is_local_only(request),
+            admitted: OnceLock::new(),
             user: OnceLock::new(),
             deadline: Deadline::default(),
         }
     }
 
-    /// The answer, whatever happens behind.
-    async fn answer(&self, request: Request, here: &Here, route: Option<Route>) -> Response {
-        if let Some(refused) = request.data::<HeadRefused>() {
-            return closing(respond(problem::head_refused(*refused), here, None), &request);
-        }
-        if let Some(problem) = misspelt(request.uri().path(), route) {
+    /// The answer, whatever happens behind. `held` gets what the request is charged, once it is admitted.
+    async fn answer(
+        &self,
+        mut request: Request,
+        here: &Here,
+        route: Option<Route>,
+        held: &mut Option<Reservation>,
+    ) -> Response {
+        if let Some(problem) = unfit(&request, here, route) {
             return closing(respond(problem, here, None), &request);
         }
         if let Some(problem) = here.operation.and_then(|row| unknown_parameter(row, here)) {
             return closing(settle(problem, here, route), &request);
         }
-        // Without credentials, the body is not read.
-        let is_known = match here.mom {
-            Some(_) => legacy::has_credentials(&request),
-            None => request.headers().contains_key(AUTHORIZATION),
-        };
-        if !is_known && here.is_private() {
-            return closing(settle(problem::no_credentials(), here, route), &request);
-        }
-        if let Some(response) = turned_away(&request, here, route).await {
-            return discarding(response, request);
+        if !here.is_probe() || has_body(&request) {
+            // Boxed: a request that waits for messages would keep the room of this future.
+            match Box::pin(admission::admit(&request, here)).await {
+                Ok((account, reservation)) => {
+                    request.set_data(account);
+                    *held = Some(reservation);
+                }
+                Err(problem) => return discarding(settle(problem, here, route), request),
+            }
         }
         let work = AssertUnwindSafe(self.inner.call(request)).catch_unwind();
         let result = tokio::select! {
@@ -135,16 +151,21 @@ impl<E: Endpoint<Output = Response>> Front<E> {
     }
 }
 
-/// Refuses a request with wrong credentials before a large body is read: memory is for authenticated
-/// callers. The handler checks the credentials again, when the body is here.
-async fn turned_away(request: &Request, here: &Here, route: Option<Route>) -> Option<Response> {
-    if !here.is_private() || !here.may_be_large(declared_bytes(request)) {
-        return None;
+/// What is wrong with a request whatever its operation is.
+fn unfit(request: &Request, here: &Here, route: Option<Route>) -> Option<Problem> {
+    if let Some(refused) = request.data::<HeadRefused>() {
+        return Some(problem::head_refused(*refused));
     }
-    match here.mom {
-        Some(call) => legacy::caller(request, here).await.err().map(|it| it.respond(call.is_plain)),
-        None => identify(request, here).await.err().map(|problem| settle(problem, here, route)),
+    if has_too_many_parameters(request) {
+        let message = format!("at most {PARAMETERS_MAX} parameters");
+        return Some(Problem::invalid("query", message, "length"));
     }
+    misspelt(request.uri().path(), route).or_else(|| cors::refusal(request, here))
+}
+
+/// Counted before the query is decoded: each parameter then takes many times the two bytes that it may have.
+fn has_too_many_parameters(request: &Request) -> bool {
+    request.uri().query().is_some_and(|query| query.split('&').nth(PARAMETERS_MAX).is_some())
 }
 
 /// The caller's request id if it is short and visible, else a fresh one.
@@ -191,21 +212,25 @@ fn is_text(segment: &str) -> bool {
     std::str::from_utf8(&bytes).is_ok()
 }
 
+fn has_body(request: &Request) -> bool {
+    [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| request.headers().contains_key(name))
+}
+
 /// An answer that is given before the body was read ends an HTTP/1.1 connection: it says so.
 fn closing(mut response: Response, request: &Request) -> Response {
-    let headers = request.headers();
-    let has_body = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
-    if request.version() == Version::HTTP_11 && has_body {
+    if request.version() == Version::HTTP_11 && has_body(request) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
 
-/// An answer that is given before a large body was read: the rest of it is read beside the answer. A client
-/// that asks before sending (`Expect`) has sent nothing.
+/// An answer that is given before the body was read: the rest of it is read beside the answer. A client
+/// that asks before sending (`Expect`) has sent nothing, and one without credentials is not waited for.
 fn discarding(response: Response, mut request: Request) -> Response {
-    let is_sent = !request.headers().contains_key(EXPECT);
-    match request.data::<Upgrades>().cloned().filter(|_| is_sent) {
+    let headers = request.headers();
+    let has_credentials = [AUTHORIZATION, COOKIE].iter().any(|name| headers.contains_key(name));
+    let is_read = has_credentials && has_body(&request) && !headers.contains_key(EXPECT);
+    match request.data::<Upgrades>().cloned().filter(|_| is_read) {
         Some(tasks) => {
             tasks.serve(discard(request.take_body()));
             response
@@ -284,9 +309,14 @@ fn check_success(response: Response, here: &Here, route: Option<Route>) -> Respo
     response
 }
 
-/// The headers that every answer has.
-fn finish(response: &mut Response, here: &Here, origin: Option<HeaderValue>) {
+/// The headers that every answer has. `is_strict`: browsers are told never to use plain HTTP for this host.
+fn finish(response: &mut Response, here: &Here, origin: Option<HeaderValue>, is_strict: bool) {
     let headers = response.headers_mut();
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    if is_strict {
+        headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));
+    }
     if let Ok(id) = HeaderValue::try_from(&here.request_id) {
         headers.insert(X_REQUEST_ID, id);
     }

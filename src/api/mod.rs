@@ -4,13 +4,14 @@
 //! Must not know: replication, the store, how anything is decided.
 //! Way in: the HTTP layer calls [`endpoint`]. Way out: `broker`.
 //!
-//! A request passes `middleware` (scope, deadline, headers, log), then the router, then a handler of
-//! `resources`: `auth` first, then `params`, then the body (`body`, `dto`). What goes wrong
-//! anywhere becomes a `problem`. `spec` makes the document from the handlers and its table.
+//! A request passes `middleware` (scope, deadline, headers, log) and `admission` (caller, memory), then the
+//! router, then a handler of `resources`: `auth` first, then `params`, then the body (`body`, `dto`). What goes
+//! wrong anywhere becomes a `problem`. `spec` makes the document from the handlers and its table.
 
 // A problem is built once per failed request: its size costs nothing that a box would save.
 #![allow(clippy::result_large_err)]
 
+mod admission;
 pub mod auth;
 pub mod body;
 mod client_address;
@@ -19,14 +20,17 @@ pub mod context;
 mod cors;
 mod docs;
 pub mod dto;
+mod exposition;
 pub mod legacy;
 mod middleware;
 pub mod params;
+mod parsers;
 pub mod problem;
 pub mod push;
 pub mod readiness;
 pub mod resources;
 mod run_to_end;
+mod site;
 pub mod spec;
 mod starting;
 
@@ -36,6 +40,7 @@ pub use starting::Starting;
 use crate::base::ids::NodeId;
 use crate::base::seams::{Clock, Rng, Spawn};
 use crate::broker::Broker;
+use crate::config::MetricsAccess;
 use crate::httpd;
 use crate::httpd::body::{BodyOptions, ReadBody};
 use crate::httpd::in_flight::CapInFlight;
@@ -57,6 +62,8 @@ pub struct Api {
     pub ready: watch::Receiver<Readiness>,
     /// Writes the metrics in Prometheus' text format.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Which clients get the metrics without credentials.
+    pub metrics_access: MetricsAccess,
     /// Draws request ids.
     pub rng: Arc<dyn Rng>,
     /// The machine's clocks.
@@ -67,6 +74,8 @@ pub struct Api {
     pub cors_origins: Vec<String>,
     /// Proxies that are believed about where a request comes from.
     pub trusted_proxies: Vec<IpNet>,
+    /// Starts tasks and threads.
+    pub spawn: Arc<dyn Spawn>,
 }
 
 /// What the API is made of, as requests share it.
@@ -79,6 +88,8 @@ pub struct Shared {
     pub ready: watch::Receiver<Readiness>,
     /// Writes the metrics.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Which clients get the metrics without credentials.
+    pub metrics_access: MetricsAccess,
     /// Draws request ids.
     pub rng: Arc<dyn Rng>,
     /// The machine's clocks.
@@ -91,6 +102,7 @@ pub struct Shared {
     pub trusted_proxies: Vec<IpNet>,
     /// Places for event streams and WebSockets.
     pub places: push::Places,
+    parsers: parsers::Parsers,
 }
 
 /// The whole API as one endpoint: it answers everything itself and returns no errors.
@@ -112,17 +124,23 @@ pub fn endpoint_behind(
         .at(CONNECT, get(make(push::websocket::connect)))
         .nest("/", api.clone());
     let routes = Routes { api, others }.boxed();
+    let memory = app.broker.memory.clone();
     let app = Shared {
         broker: app.broker,
         node: app.node.to_string(),
         ready: app.ready,
-        metrics: app.metrics,
+        metrics: Arc::new(move || {
+            metrics::gauge!("tertulia_http_memory_bytes").set(memory.taken() as f64);
+            (app.metrics)()
+        }),
+        metrics_access: app.metrics_access,
         rng: app.rng,
         clock: app.clock,
         max_body_bytes: app.max_body_bytes,
         cors_origins: app.cors_origins,
         trusted_proxies: app.trusted_proxies,
         places: push::Places::default(),
+        parsers: parsers::Parsers::new(app.spawn),
     };
     middleware::Front { inner: gate(routes), app: Arc::new(app) }.boxed()
 }
@@ -151,13 +169,13 @@ impl Endpoint for Routes {
 
 /// The whole API behind the limits of the HTTP layer, as the node serves it.
 #[must_use]
-pub fn served(app: Api, spawn: Arc<dyn Spawn>) -> httpd::App {
+pub fn served(app: Api) -> httpd::App {
     let options = BodyOptions { body_bytes_max: app.max_body_bytes, ..BodyOptions::default() };
-    let (bodies, cap) = (ReadBody::new(options, spawn.clone()), CapInFlight::default());
-    let run = RunToEnd(spawn);
-    // A slow body costs memory but no slot.
+    let (bodies, cap) = (ReadBody::new(options, app.spawn.clone()), CapInFlight::default());
+    let run = RunToEnd(app.spawn.clone());
+    // A slow body costs memory but no slot. A write keeps its slot when its client leaves.
     let gate = |routes: BoxEndpoint<'static>| {
-        routes.with(run).with(cap).with(bodies).map_to_response().boxed()
+        routes.with(cap).with(run).with(bodies).map_to_response().boxed()
     };
     httpd::App::from(endpoint_behind(app, gate))
 }

@@ -3,6 +3,7 @@
 
 use super::codes::{self, Code};
 use crate::base::limits;
+use crate::broker::Quota;
 use crate::broker::cluster::layout::AtRisk;
 use crate::broker::refusal::{Fault, Outcome, Refusal};
 use crate::httpd::refusal::HeadRefused;
@@ -229,8 +230,12 @@ impl From<Refusal> for Problem {
             }
             Refusal::RegistrationClosed => Self::new(
                 codes::REGISTRATION_CLOSED,
-                "registration is closed: an administrator registers users",
+                "registration is closed: an administrator registers users; the first administrator \
+                 registers with `setup_token`, which is in the file setup-token of a node's data folder",
             ),
+            Refusal::SetupTokenRefused => {
+                Self::new(codes::REGISTRATION_CLOSED, refusal.to_string())
+            }
             Refusal::UserNotFound => Self::new(codes::USER_NOT_FOUND, "there is no such user"),
             Refusal::SessionNotFound => {
                 Self::new(codes::SESSION_NOT_FOUND, "you have no such session")
@@ -341,6 +346,13 @@ fn from_load(refusal: Refusal) -> Problem {
         Refusal::Quota { what, limit } => {
             Problem::new(codes::QUOTA, format!("at most {limit} {what}"))
         }
+        Refusal::UserQuota { quota, .. } => {
+            let is_rate = quota == Quota::RequestsPerSecond;
+            let fault =
+                Fault::new(&format!("quotas.{}", quota.name()), "quota", refusal.to_string());
+            let code = if is_rate { codes::RATE_LIMITED } else { codes::QUOTA };
+            Problem { errors: Some(vec![fault.into()]), ..Problem::new(code, refusal.to_string()) }
+        }
         Refusal::NotEnoughReplicas { outcome } => Problem::not_enough_replicas(Some(outcome)),
         Refusal::Overloaded { why } => {
             Problem { outcome: None, ..Problem::new(codes::OVERLOADED, why) }
@@ -412,9 +424,10 @@ pub(super) fn head_refused(refused: HeadRefused) -> Problem {
                 ),
             )
         },
-        HeadRefused::Malformed => {
-            Problem::new(codes::MALFORMED, "request line or header cannot be read as HTTP/1.1")
-        }
+        HeadRefused::Malformed => Problem::new(
+            codes::MALFORMED,
+            "request line or header cannot be read as HTTP/1.1, or do not name one Host",
+        ),
     }
 }
 

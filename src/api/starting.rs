@@ -1,11 +1,13 @@
 //! Answers clients while the node is starting: that it is, and why it still is. Then it lets the API
 //! answer.
 
+use super::exposition::are_open_to;
 use super::middleware::{X_REQUEST_ID, request_id};
 use super::problem::Problem;
 use super::{Readiness, codes};
 use crate::base::ids::NodeId;
 use crate::base::seams::Rng;
+use crate::config::MetricsAccess;
 use crate::httpd::App;
 use poem::http::Version;
 use poem::http::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
@@ -21,6 +23,8 @@ pub struct Starting {
     pub ready: watch::Receiver<Readiness>,
     /// Writes the metrics in Prometheus' text format.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Which clients get them: no credentials can be checked yet.
+    pub metrics_access: MetricsAccess,
     /// Draws request ids.
     pub rng: Arc<dyn Rng>,
     /// The API, once it is there.
@@ -46,7 +50,7 @@ impl Starting {
             "/livez" => {
                 Response::builder().content_type("application/json").body(r#"{"status":"live"}"#)
             }
-            "/metrics" => Response::builder()
+            "/metrics" if are_open_to(request, self.metrics_access) => Response::builder()
                 .content_type("text/plain; version=0.0.4; charset=utf-8")
                 .body((self.metrics)()),
             _ => self.problem(&id).respond(),
@@ -106,6 +110,7 @@ mod tests {
             node: NodeId(7),
             ready: watched,
             metrics: Arc::new(|| "up 1\n".to_owned()),
+            metrics_access: MetricsAccess::All,
             rng: Arc::new(SystemRng),
             behind: OnceLock::new(),
         });

@@ -1,22 +1,26 @@
 //! Every bound of a node on one page: its value and unit, the setting that changes it (where one
-//! does), and the metric that shows it being met.
+//! does), and the metric that shows it being met. Of a bound that is called shared, one user or address gets
+//! half at most; `base::shares` has the rule.
 
 use std::time::Duration;
 
-/// Open client connections. Metric `tertulia_http_connections`.
+/// Open client connections, shared by address. Metric `tertulia_http_connections`.
 pub const CONNECTIONS_MAX: usize = 10_000;
-/// Client requests being worked on, waits not counted; above it 503 `overloaded`. Metric
-/// `tertulia_http_requests_in_flight`.
-pub const REQUESTS_IN_FLIGHT_MAX: usize = 1_024;
-/// Receives waiting for a message; above it 503 `overloaded`. Metric `tertulia_receivers_waiting`.
+/// Client requests being worked on, waits not counted; shared by user, with all strangers as one. Above it
+/// 503 `overloaded`. Metric `tertulia_http_requests_in_flight`.
+pub const REQUESTS_IN_FLIGHT_MAX: usize = 2_048;
+/// Receives waiting for a message, shared by user; above it 503 `overloaded`. Metric
+/// `tertulia_receivers_waiting`.
 pub const RECEIVERS_WAITING_MAX: usize = 20_000;
+/// Parameters in a request's query or form; above it 422 `validation`.
+pub const PARAMETERS_MAX: usize = 32;
 /// Bytes of a request's header; above it 431 `too-large`. Metric `tertulia_http_refused_total`.
 pub const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Fields of a request's header, as hyper bounds them for HTTP/1.1; above it 431 `too-large`.
 pub const HEADER_FIELDS_MAX: usize = 100;
 /// Time a client has for a request's header.
 pub const HEADER_TIME: Duration = Duration::from_secs(10);
-/// Time an HTTP/1.1 connection may stay open between two requests: longer than most clients keep one, so
+/// Time a connection may stay open between two requests: longer than most clients keep one, so
 /// that the client closes it first and no request crosses the closing.
 pub const IDLE_TIME: Duration = Duration::from_secs(75);
 /// Time a client has for the TLS handshake.
@@ -38,13 +42,35 @@ pub const PLAIN_BODY_BYTES_MAX: usize = 1 << 20;
 pub const BODY_DISCARD_BYTES_MAX: usize = 64 << 20;
 /// Time for which a refused body is read and thrown away.
 pub const BODY_DISCARD_TIME: Duration = Duration::from_secs(5);
-/// Bytes of request bodies held at once, all clients together; above it 503 `overloaded`. Metric
-/// `tertulia_http_body_bytes`.
-pub const BODIES_BYTES_MAX: usize = 256 << 20;
+/// Bytes of memory for the requests, bodies, frames and unread answers of all users; shared by user, and an
+/// address gets three quarters at most. Above it 503 `overloaded`. Metric `tertulia_http_memory_bytes`.
+pub const USERS_BYTES_MAX: usize = 768 << 20;
+/// Bytes of memory for clients that have not shown valid credentials, shared by address.
+pub const STRANGERS_BYTES_MAX: usize = 32 << 20;
+/// Bytes of memory for unread answers that refuse a request, shared by address; above it they have no body.
+pub const REFUSALS_BYTES_MAX: usize = 16 << 20;
+/// Bytes that a request, a WebSocket or a consumer is charged for its tasks and buffers, beside its head and
+/// its body. `tests/attacks.py BINARY figures` measures what a waiting request takes.
+pub const REQUEST_BYTES: usize = 32 << 10;
+/// Bytes that an answer is charged until it is read, beside its body.
+pub const ANSWER_BYTES: usize = 4 << 10;
+/// Bytes of request bodies that an HTTP/2 client may send on one connection before the node reads them.
+pub const HTTP2_WINDOW_BYTES: u32 = 1 << 20;
+/// Bytes of a large answer that are handed to a connection at once. A client that does not take so many
+/// within [`BODY_TIME`] loses the answer.
+pub const ANSWER_SLICE_BYTES: usize = 64 << 10;
+/// Bytes of large messages that are being read from the disk at once; further reads wait.
+pub const LARGE_READS_BYTES_MAX: usize = 32 << 20;
+/// Bytes up to which a read from the disk does not count as large.
+pub const SMALL_READ_BYTES_MAX: usize = 256 << 10;
+/// Bytes up to which a body or a frame is parsed on a thread of the runtime.
+pub const SMALL_PARSE_BYTES_MAX: usize = 256 << 10;
+/// Larger bodies and frames that are being parsed at once; further ones wait.
+pub const LARGE_PARSES_AT_ONCE: usize = 4;
 /// Time an operation may take, waits for messages apart [R54].
 pub const OPERATION_TIME: Duration = Duration::from_secs(10);
 
-/// Event streams and WebSockets open at once; above it 503 `overloaded`. Metric
+/// Event streams and WebSockets open at once, shared by user; above it 503 `overloaded`. Metric
 /// `tertulia_push_connections`.
 pub const PUSH_CONNECTIONS_MAX: usize = 5_000;
 /// Consumers of one WebSocket; above it 429 `quota`.
@@ -94,8 +120,8 @@ pub const REDRIVE_BATCH_DEFAULT: i32 = 100;
 /// Keyed messages that one queue or topic remembers; above it 429 `quota`. While a replica is away, none is
 /// forgotten. Metric `tertulia_remembered_keys`, the sum of all queues and topics.
 pub const IDENTITIES_MAX: usize = 1_000_000;
-/// Messages with a delay, a time to live or a group that all queues together remember in memory;
-/// above it 503 `overloaded`. Metric `tertulia_marks`.
+/// Messages with a delay, a time to live or a group that all queues together remember in memory, shared by
+/// the queues' owners; above it 503 `overloaded`. Metric `tertulia_marks`.
 pub const MARKS_MAX: usize = 1_000_000;
 /// Links that a message may pass one after the other. A message that would pass more is in a loop, and
 /// stays where it is. Metric `tertulia_link_loops_total`.
@@ -128,6 +154,8 @@ pub const DELAY_SECONDS_MAX: i32 = 315_360_000;
 pub const CONTENT_TYPE_CHARS_MAX: usize = 255;
 /// Characters of a routing key, and of a pattern of them.
 pub const ROUTING_KEY_CHARS_MAX: usize = 255;
+/// Words of a pattern of routing keys; below 32, as each takes a bit.
+pub const PATTERN_WORDS_MAX: usize = 16;
 /// Messages of one reader under lease at once, as far as its `max_in_flight` may go; above that
 /// setting 429 `in-flight-limit`. Metric `tertulia_in_flight_refused_total`.
 pub const IN_FLIGHT_MAX: i32 = 1_000_000;
@@ -177,8 +205,14 @@ pub const GRANTS_PER_OBJECT_MAX: usize = 1_000;
 pub const SESSION_SECONDS_DEFAULT: i32 = 43_200;
 /// Seconds of a session.
 pub const SESSION_SECONDS_MAX: i32 = 2_592_000;
-/// Failed logins of one user name in a minute; above it 429 `rate-limited`.
+/// Failed logins of one user name from one address in a minute, at all nodes together; above it 429
+/// `rate-limited`.
 pub const FAILED_LOGINS_PER_MINUTE: u32 = 10;
+/// Failed logins of one user name from all addresses in a minute; above it only addresses are let in from
+/// which the user has logged in before.
+pub const FAILED_LOGINS_ANYWHERE_PER_MINUTE: u32 = 100;
+/// How long a node remembers that a user has logged in from an address, in ms.
+pub const FAMILIAR_MS: u64 = 30 * 24 * 3_600 * 1_000;
 /// Logins from one address in a minute; above it 429 `rate-limited`.
 pub const LOGINS_PER_MINUTE: u32 = 300;
 /// Registrations from one address in a minute; above it 429 `rate-limited`.
@@ -195,6 +229,16 @@ pub const SWEEP_BATCH_MAX: usize = 500;
 pub const PASSWORD_HASHES_AT_ONCE: usize = 2;
 /// Passwords waiting to be hashed; above it 503 `overloaded`.
 pub const PASSWORD_HASHES_WAITING: usize = 32;
+/// Passwords of one address that are being hashed, or wait among [`PASSWORD_HASHES_WAITING`]. Its other
+/// requests wait for their turn without delaying other addresses.
+pub const PASSWORD_HASHES_PER_ADDRESS: usize = 2;
+/// How long a request waits for the turn of its address; after it 503 `overloaded`.
+pub const PASSWORD_TURN_TIME: Duration = Duration::from_secs(8);
+/// How old a count of a user's messages may be until a quota has them counted again. A count that takes long
+/// is used for ten times as long as it took.
+pub const USAGE_TIME: Duration = Duration::from_secs(1);
+/// The greatest value of a quota: the largest whole number that every JSON reader keeps exactly.
+pub const QUOTA_MAX: i64 = STREAM_BYTES_MAX;
 /// Passwords remembered as checked against a version of their user (HTTP Basic).
 pub const BASIC_CACHE_ENTRIES_MAX: usize = 10_000;
 
@@ -332,8 +376,9 @@ pub const CALLS_CONTROL_MAX: usize = 256;
 pub const CALLS_REPAIR_MAX: usize = 16;
 /// Open connections of other nodes. Metric `tertulia_peer_connections`.
 pub const PEER_CONNECTIONS_MAX: usize = 1_024;
-/// Connections that have not yet shown which node they come from.
-pub const PEER_HANDSHAKES_MAX: usize = 64;
+/// Connections that have not yet shown which node they come from, shared by address. The addresses of members
+/// have as many again for themselves.
+pub const PEER_HANDSHAKES_MAX: usize = 256;
 /// Time to connect to another node and shake hands with it, or to shake hands with one that connects.
 pub const PEER_CONNECT_TIME: Duration = Duration::from_secs(5);
 /// Time for both greetings of a connection between nodes.

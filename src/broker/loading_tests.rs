@@ -96,20 +96,25 @@ async fn a_receiver_keeps_its_stream_and_hears_of_what_comes() {
     for n in 0..QUEUES {
         broker.objects.put_queue(&ana, &named(n), QueueChange::default()).await.unwrap();
     }
+    let (idle, mut idles) = tokio::sync::mpsc::unbounded_channel();
     let waiting = {
         let (broker, ana) = (broker.clone(), ana.clone());
-        tokio::spawn(async move { receive(&broker, &ana, &named(0), 20).await })
+        tokio::spawn(async move {
+            let request =
+                ReceiveRequest { max_messages: 1, wait_seconds: 20, ..Default::default() };
+            let tell = || idle.send(()).unwrap();
+            broker.messages.receive(&ana, Source::Queue(&named(0)), request, tell).await.unwrap()
+        })
     };
-    while broker.messages.operations.waiting() == 0 {
-        tokio::task::yield_now().await;
-    }
+    idles.recv().await.unwrap();
     for _ in 0..4 {
         for n in 1..QUEUES {
             send(&broker, &ana, &named(n), "other".to_owned(), 0).await;
         }
     }
     send(&broker, &ana, &named(0), "at last".to_owned(), 0).await;
-    assert_eq!(waiting.await.unwrap(), ["at last"]);
+    let received = waiting.await.unwrap();
+    assert!(matches!(&received[0].content.body, Body::Text(text) if text == "at last"));
 }
 
 #[tokio::test]

@@ -28,6 +28,7 @@ pub(crate) mod testing;
 
 pub use crate::message::envelope::{Body, Content, DeathReason, Died, Reason};
 pub use crate::protocol::op::ReleaseOutcome;
+pub use access::quotas::{Quota, QuotaChange};
 pub use access::sessions::{NewSession, SessionTerms};
 pub use access::users::UserPatch;
 pub use messages::consumers::{Consumer, End, Farewell, SourceName, Window};
@@ -36,6 +37,7 @@ pub use messages::receive::{ReceiveRequest, ReceivedMessage};
 pub use messages::send::{Durability, OutgoingMessage, SendResult, SendStatus};
 pub use messages::settle::{Action, Lease, Settlement, Verdict};
 pub use messages::sources::{Address, Source};
+pub use messages::usage::Usage;
 pub use objects::deletions::{Deleted, Messages};
 pub use objects::ownership::Owned;
 pub use objects::queues::QueueChange;
@@ -44,6 +46,7 @@ pub use objects::topics::TopicChange;
 pub use refusal::{Difference, Fault, Outcome, Refusal};
 
 use crate::base::ids::{ApiKeyId, SessionId, UserId};
+use crate::base::memory::{Memory, MemoryFull};
 use crate::base::names::UserName;
 use crate::base::seams::{Clock, Rng};
 use crate::metadata::{ChangeError, Registers};
@@ -70,8 +73,8 @@ pub type BrokerResult<T> = Result<T, Refusal>;
 /// Settings that the rules depend on.
 #[derive(Clone, Debug)]
 pub struct BrokerSettings {
-    /// Any client may register a user; otherwise only administrators may.
-    pub registration_open: bool,
+    /// Which clients may register a user; administrators always may.
+    pub registration: crate::config::Registration,
     /// `auth.admin_username` names an administrator, so the first user does not become one.
     pub admin_configured: bool,
 }
@@ -115,6 +118,8 @@ pub struct Broker {
     pub messages: Arc<Messaging>,
     /// Members and the layout.
     pub cluster: Arc<ClusterControl>,
+    /// The memory that clients make this node hold.
+    pub memory: Memory,
 }
 
 impl Broker {
@@ -124,7 +129,8 @@ impl Broker {
         let records = Arc::new(Records::new(parts));
         let access = Arc::new(Access::new(parts, &records));
         let objects = Arc::new(Objects::new(parts, &records, &access));
-        let messages = Arc::new(Messaging::new(parts, &records, &access, &objects));
+        let memory = Memory::default();
+        let messages = Arc::new(Messaging::new(parts, &records, &access, &objects, &memory));
         let cluster = Arc::new(ClusterControl::new(parts, &access));
         Self {
             #[cfg(test)]
@@ -133,7 +139,14 @@ impl Broker {
             objects,
             messages,
             cluster,
+            memory,
         }
+    }
+}
+
+impl From<MemoryFull> for Refusal {
+    fn from(MemoryFull: MemoryFull) -> Self {
+        Self::Overloaded { why: MemoryFull::WHY }
     }
 }
 
@@ -182,12 +195,14 @@ pub struct Origin {
     pub address: IpAddr,
     /// The request's id, as responses and the log show it.
     pub request_id: Arc<str>,
+    /// The request was made on this machine, and no other machine can reach the node.
+    pub is_local: bool,
 }
 
 impl From<IpAddr> for Origin {
-    /// The origin of a call that belongs to no client request.
+    /// The origin of a call that belongs to no client request: it is made in this process.
     fn from(address: IpAddr) -> Self {
-        Self { address, request_id: "-".into() }
+        Self { address, request_id: "-".into(), is_local: true }
     }
 }
 

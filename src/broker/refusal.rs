@@ -1,5 +1,6 @@
 //! Why the broker refuses a request: one variant per reason. `api/problem.rs` turns each into a problem.
 
+use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;
 
 /// The name is new, or its deletion began and was refused: the client has to try again.
@@ -35,6 +36,9 @@ pub enum Refusal {
     /// Only administrators may register users here.
     #[error("registration is closed")]
     RegistrationClosed,
+    /// The setup token is wrong, or the cluster has an administrator already.
+    #[error("the setup token is wrong, or the cluster has its first administrator already")]
+    SetupTokenRefused,
     /// There is no such user.
     #[error("there is no such user")]
     UserNotFound,
@@ -135,6 +139,16 @@ pub enum Refusal {
         what: &'static str,
         /// How many there may be.
         limit: usize,
+    },
+    /// A quota that an administrator has set for a user is used up.
+    #[error("the quota `{}` of the user {user} is used up: at most {limit}", quota.name())]
+    UserQuota {
+        /// The user's name: the caller, or the owner of a queue or topic.
+        user: String,
+        /// Which of its quotas.
+        quota: Quota,
+        /// The quota's value.
+        limit: u64,
     },
     /// No majority confirmed.
     #[error("not enough replicas confirmed")]

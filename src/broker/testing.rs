@@ -63,7 +63,10 @@ pub(crate) fn broker() -> Arc<Broker> {
 
 /// A broker as `broker` makes it, and its clock.
 pub(crate) fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
-    broker_with(BrokerSettings { registration_open: true, admin_configured: false })
+    broker_with(BrokerSettings {
+        registration: crate::config::Registration::Open,
+        admin_configured: false,
+    })
 }
 
 /// A broker with these settings over an empty store, and its clock.
@@ -80,8 +83,12 @@ pub(crate) fn broker_among(nodes: &Nodes) -> Arc<Broker> {
 /// The broker of one of these nodes. It shares its records with the others, and keeps messages alone.
 pub(crate) fn broker_at(nodes: &Nodes, node: NodeId) -> Arc<Broker> {
     let (store, registers) = nodes.start_on_disk(node);
-    broker_on(store, registers, BrokerSettings { registration_open: true, admin_configured: false })
-        .0
+    broker_on(
+        store,
+        registers,
+        BrokerSettings { registration: crate::config::Registration::Open, admin_configured: false },
+    )
+    .0
 }
 
 fn broker_on(

@@ -78,12 +78,7 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), Ends> {
         return Ok(());
     }
     let taken = merging::take_in(parts()?, &settings, others).await;
-    let TakenIn { names, messages, left_out, ended } = taken.map_err(|error| match error {
-        StartError::Nobody => {
-            Ends::with(FAILURE, anyhow!("this copy has no user: recover another one"))
-        }
-        error => ends(error.into()),
-    })?;
+    let TakenIn { names, messages, left_out, ended } = taken.map_err(|error| ends(error.into()))?;
     serve::print(format!(
         "\nTaken in from the other copies: {names} names, {messages} messages.\n"
     ))?;

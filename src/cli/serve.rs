@@ -5,7 +5,7 @@ use crate::api::Readiness;
 use crate::base::rng::SystemRng;
 use crate::base::seams::{Clock as _, Spawn as _, SystemSpawn};
 use crate::config::{self, LogFormat, SECRET_VARIABLE, Settings};
-use crate::node::{Node, Parts, StartError, folder};
+use crate::node::{Node, Parts, StartError, folder, uncertified};
 use crate::security::{ClientCa, ClusterSecret, Keys};
 use crate::store::{FileDisk, LockedOrIo, Store};
 use crate::telemetry::{self, Lines};
@@ -30,6 +30,8 @@ const BUILD_YEAR_MS: u64 = 1_767_225_600_000;
 pub(super) const UNTIL_STDIN_CLOSES: &str = "--until-stdin-closes";
 /// How often recorded metrics are moved on.
 const UPKEEP: Duration = Duration::from_secs(5);
+/// How often a node looks whether its cluster has an administrator by now.
+const SETUP_PERIOD: Duration = Duration::from_secs(1);
 /// How long the first words wait for the other nodes.
 const WELCOME_WAIT: Duration = Duration::from_secs(10);
 /// Pages of the store that are held in memory while it is compacted, in bytes.
@@ -75,7 +77,7 @@ pub(super) fn ca(flags: &ServeFlags) -> Result<(), Ends> {
         return Err(Ends::with(FAILURE, hint));
     }
     let keys = Keys::derive(&secret(&settings)?, &settings.cluster.name);
-    print(ClientCa::derive(&keys, &settings.cluster.name).pem())
+    print(ClientCa::derive(&keys, &settings.cluster.name, &settings.http.certificate_names).pem())
 }
 
 /// `tertulia compact`.
@@ -181,16 +183,21 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
     let left_alone = stdin_closed(until_stdin_closes);
     let mut parts = parts(&settings)?;
     let keys = Keys::derive(&parts.secret, &settings.cluster.name);
-    let ca = ClientCa::derive(&keys, &settings.cluster.name).pem();
+    let ca =
+        ClientCa::derive(&keys, &settings.cluster.name, &settings.http.certificate_names).pem();
     let data_dir = settings.data_dir.clone();
     // In place before the listener opens: whoever connects can trust it already. But not before
     // the data is known to belong to this secret.
-    parts.before_listening = Some(Box::new(move || {
-        let pid = std::process::id().to_string();
-        let write =
-            |name, text: &str| folder::replace(&data_dir.join(name), text.as_bytes(), 0o644);
-        let written = write(folder::CA, &ca).and_then(|()| write(folder::PID, &pid));
-        written.map_err(|error| error.to_string())
+    parts.before_listening = Some(Box::new(move |lacks_admin| {
+        let write = |name, text: &str, mode| {
+            folder::replace(&data_dir.join(name), text.as_bytes(), mode)
+                .map_err(|it| it.to_string())
+        };
+        if lacks_admin {
+            write(folder::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
+        }
+        write(folder::CA, &ca, 0o644)?;
+        write(folder::PID, &std::process::id().to_string(), 0o644)
     }));
     let started = start(parts, &settings, &left_alone, (&mut terminate, &mut interrupt)).await?;
     let node = match started {
@@ -206,7 +213,7 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
         node.ready_within(WELCOME_WAIT).await;
         // Nobody may be reading: that is no reason to end.
         let _ = print(welcome(&settings, &node));
-        looking(&node, hangup).await;
+        tokio::join!(looking(&node, hangup), retire_setup_token(&settings, &node));
     };
     tokio::select! {
         () = asked(&mut terminate, &mut interrupt) => {}
@@ -269,8 +276,7 @@ fn code_of(error: &StartError) -> u8 {
         StartError::WrongSecret { .. } | StartError::OfACluster | StartError::OlderCopy { .. } => {
             FOLDER
         }
-        StartError::Nobody
-        | StartError::Admin(_)
+        StartError::Admin(_)
         | StartError::Birth(_)
         | StartError::Certificate(_)
         | StartError::Advertise { .. } => CONFIGURATION,
@@ -302,6 +308,19 @@ pub(super) async fn asked(terminate: &mut Signal, interrupt: &mut Signal) {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
+}
+
+/// Removes the file with the setup token once the cluster has an administrator: the token is void then.
+async fn retire_setup_token(settings: &Settings, node: &Node) {
+    let file = settings.data_dir.join(folder::SETUP_TOKEN);
+    if node.wants_first_admin() {
+        tracing::info!(file = %file.display(), "the first administrator may register with the setup token");
+    }
+    while node.wants_first_admin() {
+        tokio::time::sleep(SETUP_PERIOD).await;
+    }
+    // A file that stays behind opens nothing.
+    let _ = std::fs::remove_file(file);
 }
 
 /// Looks at the operator's certificate on each SIGHUP, for ever.
@@ -339,11 +358,22 @@ fn welcome(settings: &Settings, node: &Node) -> String {
         text += &format!("  CA file     {}  (what clients trust)\n", ca.display());
     }
     text += &format!("  Data        {}\n\n", settings.data_dir.display());
-    if node.wants_first_admin() && settings.registration_open() {
-        text += "The first user becomes the administrator:\n\n";
+    if let Some(why) = uncertified(settings) {
+        text += &format!("Clients cannot connect yet: {why}.\n\n");
+    }
+    if node.wants_first_admin() {
+        let file = settings.data_dir.join(folder::SETUP_TOKEN);
+        let is_local = settings.admits_local_admin() && settings.http.advertise.is_none();
+        let (who, token) = match is_local {
+            true => ("The first user", String::new()),
+            false => {
+                let field = format!(",\"setup_token\":\"'\"$(cat {})\"'\"", file.display());
+                ("Whoever registers with the setup token", field)
+            }
+        };
         text += &format!(
-            "  curl {trust}-H 'content-type: application/json' \\\n    -d '{{\"username\":\
-             \"alice\",\"password\":\"correct horse\"}}' {url}/v1/users\n"
+            "{who} becomes the administrator:\n\n  curl {trust}-H 'content-type: application/json' \\\n    \
+             -d '{{\"username\":\"alice\",\"password\":\"correct horse\"{token}}}' {url}/v1/users\n"
         );
     } else {
         text += &format!("Is it there?\n\n  curl {trust}{url}/readyz\n");

@@ -5,14 +5,16 @@
 //! Must not know: what the rooms make of a setting.
 //! Way in: [`load`]. Way out: [`Settings`], or a refusal that names the key and the fix.
 
+mod certificate_names;
 mod cluster;
 mod settings;
 mod sources;
 
+pub use certificate_names::CertificateNames;
 pub use cluster::ClusterSettings;
 pub use settings::{
     Advertise, AuthSettings, CertificateFiles, FirstAdmin, HttpSettings, LogFormat, LogSettings,
-    Registration, Settings, ShutdownSettings, StoreSettings,
+    MetricsAccess, Registration, Settings, ShutdownSettings, StoreSettings,
 };
 pub use sources::{
     DEFAULTS, Overrides, RawAuth, RawCluster, RawHttp, RawLog, RawSettings, RawShutdown, RawStore,

@@ -1,5 +1,6 @@
 //! Settings that make sense: every room takes these.
 
+use super::certificate_names::CertificateNames;
 use super::cluster::{self, ClusterSettings};
 use super::sources::{RawAuth, RawHttp, RawLog, RawSettings, RawStore};
 use crate::base::limits;
@@ -48,6 +49,21 @@ pub struct HttpSettings {
     pub cors_origins: Vec<String>,
     /// `http.trusted_proxies`: who is believed about where a request comes from.
     pub trusted_proxies: Vec<IpNet>,
+    /// `http.certificate_names`: the hosts for which the cluster's own authority may speak.
+    pub certificate_names: CertificateNames,
+    /// `http.metrics`: which clients get the metrics without credentials.
+    pub metrics: MetricsAccess,
+}
+
+/// Which clients get the metrics without credentials.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetricsAccess {
+    /// Every client.
+    All,
+    /// Clients on the node's own machine.
+    Local,
+    /// No client.
+    Login,
 }
 
 impl HttpSettings {
@@ -83,7 +99,7 @@ impl Advertise {
     }
 }
 
-fn is_host_name(text: &str) -> bool {
+pub(super) fn is_host_name(text: &str) -> bool {
     let label = |l: &str| {
         !l.is_empty()
             && l.len() <= 63
@@ -128,7 +144,7 @@ pub struct AuthSettings {
 /// Who may register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Registration {
-    /// Anybody while the listener is loopback, else nobody.
+    /// Clients on the node's own machine, while the listener is a loopback address.
     Auto,
     /// Anybody.
     Open,
@@ -193,6 +209,8 @@ impl Default for Settings {
                 tls: true,
                 cors_origins: Vec::new(),
                 trusted_proxies: Vec::new(),
+                certificate_names: CertificateNames::default(),
+                metrics: MetricsAccess::Local,
             },
             auth: AuthSettings { registration: Registration::Auto, first_admin: None },
             store: StoreSettings {
@@ -221,14 +239,10 @@ pub(super) fn fault<T>(
 }
 
 impl Settings {
-    /// Whether anybody may register.
+    /// Whether the first administrator can register on this machine without the setup token.
     #[must_use]
-    pub fn registration_open(&self) -> bool {
-        match self.auth.registration {
-            Registration::Auto => self.http.is_loopback(),
-            Registration::Open => true,
-            Registration::Closed => false,
-        }
+    pub fn admits_local_admin(&self) -> bool {
+        self.http.is_loopback() && self.auth.registration != Registration::Closed
     }
 
     pub(super) fn check(raw: &RawSettings) -> Result<Self, Fault> {
@@ -303,7 +317,18 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, Fault> {
         tls: raw.tls,
         cors_origins: raw.cors_origins.clone(),
         trusted_proxies,
+        certificate_names: CertificateNames::check(&raw.certificate_names)?,
+        metrics: check_metrics(&raw.metrics)?,
     })
+}
+
+fn check_metrics(text: &str) -> Result<MetricsAccess, Fault> {
+    match text {
+        "all" => Ok(MetricsAccess::All),
+        "local" => Ok(MetricsAccess::Local),
+        "login" => Ok(MetricsAccess::Login),
+        other => fault("http.metrics", format!("`{other}` is unknown"), "give all, local or login"),
+    }
 }
 
 /// What `key` (an `advertise`) says of the address at which `whom` connect.

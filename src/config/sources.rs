@@ -44,6 +44,8 @@ const KEYS: &[(&str, Form)] = &[
     ("http.tls", Form::Switch),
     ("http.cors_origins", Form::List),
     ("http.trusted_proxies", Form::List),
+    ("http.certificate_names", Form::List),
+    ("http.metrics", Form::Text),
     ("auth.registration", Form::Text),
     ("auth.admin_username", Form::Text),
     ("auth.admin_password_file", Form::Text),
@@ -131,6 +133,10 @@ raw! {
         cors_origins: Vec<String>,
         /// `http.trusted_proxies`
         trusted_proxies: Vec<String>,
+        /// `http.certificate_names`
+        certificate_names: Vec<String>,
+        /// `http.metrics`
+        metrics: String,
     }
 }
 raw! {

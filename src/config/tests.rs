@@ -264,11 +264,11 @@ fn nonsense_is_refused_with_key_and_fix() {
 }
 
 #[test]
-fn registration_is_open_by_itself_only_on_loopback() {
-    let open = |file| load_with(file, &[], Overrides::default()).unwrap().registration_open();
+fn the_first_administrator_needs_no_token_only_on_loopback() {
+    let open = |file| load_with(file, &[], Overrides::default()).unwrap().admits_local_admin();
     assert!(open(""));
     assert!(!open("http.listen = \"10.0.0.1:1\""));
-    assert!(open("http.listen = \"10.0.0.1:1\"\nauth.registration = \"open\""));
+    assert!(!open("http.listen = \"10.0.0.1:1\"\nauth.registration = \"open\""));
     assert!(!open("auth.registration = \"closed\""));
     assert!(!open("http.listen = \"0.0.0.0:1\"\nhttp.advertise = \"[fe80::1]:1\""));
 }

@@ -3,6 +3,7 @@
 //! a while, because a socket closed over unread bytes takes the answer with it.
 
 use crate::base::limits;
+use crate::base::memory::{Account, MemoryFull, Reservation};
 use crate::base::seams::Spawn;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
@@ -13,7 +14,6 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The body is larger than this listener takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,11 +30,6 @@ pub struct BodyTimeout {
     /// The time it had.
     pub within: Duration,
 }
-
-/// The memory for request bodies is used up for now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the node holds as many request bodies as it can")]
-pub struct BodiesFull;
 
 /// The body ended early or was framed wrongly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +48,7 @@ impl ResponseError for BodyTimeout {
     }
 }
 
-impl ResponseError for BodiesFull {
+impl ResponseError for MemoryFull {
     fn status(&self) -> StatusCode {
         StatusCode::SERVICE_UNAVAILABLE
     }
@@ -76,8 +71,6 @@ pub struct BodyOptions {
     pub body_bytes_max: usize,
     /// Time for one body.
     pub body_time: Duration,
-    /// Bytes of all bodies held at once.
-    pub bodies_bytes_max: usize,
     /// Bytes of a refused body that are read and thrown away.
     pub discard_bytes_max: usize,
     /// Time for which a refused body is read and thrown away.
@@ -89,7 +82,6 @@ impl Default for BodyOptions {
         Self {
             body_bytes_max: limits::BODY_BYTES_MAX,
             body_time: limits::BODY_TIME,
-            bodies_bytes_max: limits::BODIES_BYTES_MAX,
             discard_bytes_max: limits::BODY_DISCARD_BYTES_MAX,
             discard_time: limits::BODY_DISCARD_TIME,
         }
@@ -97,13 +89,11 @@ impl Default for BodyOptions {
 }
 
 /// Middleware: replaces the request's body with its bytes, or fails with one of this file's
-/// errors. Clones share the memory that bodies may take, which a body gives back when its request
-/// is answered.
+/// errors. The body is charged to the [`Account`] in the request's data for as long as the request lives.
+/// A request without an account gets an empty body.
 #[derive(Clone)]
 pub struct ReadBody {
     options: BodyOptions,
-    /// In KiB.
-    memory: Arc<Semaphore>,
     spawn: Arc<dyn Spawn>,
 }
 
@@ -111,17 +101,15 @@ impl ReadBody {
     /// Reads bodies within the given bounds.
     #[must_use]
     pub fn new(options: BodyOptions, spawn: Arc<dyn Spawn>) -> Self {
-        let memory = Arc::new(Semaphore::new(options.bodies_bytes_max >> 10));
-        Self { options, memory, spawn }
+        Self { options, spawn }
     }
 
-    /// Puts the body's bytes into the request. The answer is held until the request is over.
-    async fn fill(&self, request: &mut Request) -> Result<Reservation, BodyRefusal> {
+    /// Puts the body's bytes into the request.
+    async fn fill(&self, request: &mut Request) -> Result<(), BodyRefusal> {
         let body = request.take_body();
-        let mut held = Reservation::none(&self.memory);
-        if body.is_empty() {
-            return Ok(held);
-        }
+        let Some(mut held) = request.data().filter(|_| !body.is_empty()).map(Account::empty) else {
+            return Ok(());
+        };
         let own = request.data::<BodyLimit>().map_or(usize::MAX, |limit| limit.0);
         let limit = self.options.body_bytes_max.min(own);
         let mut frames: Frames = Box::pin(body.into_bytes_stream());
@@ -148,7 +136,9 @@ impl ReadBody {
                 return Err(refusal);
             }
         }
-        Ok(held)
+        // With the request, and not here: a write goes on when its client has left.
+        request.set_data(Arc::new(held));
+        Ok(())
     }
 
     /// Reads on beside the answer, within bounds, so that the client gets to read the answer.
@@ -176,25 +166,6 @@ async fn throw_away(mut frames: Frames, options: BodyOptions) {
     let _ = tokio::time::timeout(options.discard_time, reading).await;
 }
 
-/// The memory of all bodies, for code that reads other bodies, such as WebSocket frames; in each request's
-/// data.
-#[derive(Clone)]
-pub struct BodyMemory(Arc<Semaphore>);
-
-impl BodyMemory {
-    /// A memory of so many KiB.
-    #[cfg(test)]
-    pub(crate) fn of_kib(kib: usize) -> Self {
-        Self(Arc::new(Semaphore::new(kib)))
-    }
-
-    /// Holds none of it yet.
-    #[must_use]
-    pub fn hold(&self) -> Reservation {
-        Reservation::none(&self.0)
-    }
-}
-
 type Frames = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
 
 /// The bytes that a request says its body has.
@@ -204,10 +175,7 @@ pub fn declared_bytes(request: &Request) -> Option<usize> {
     Some(text.parse().unwrap_or(usize::MAX))
 }
 
-/// The first allocation for a body, in bytes, where it is declared to be as large: memory follows
-/// what was sent, not what was announced.
-const FIRST_BYTES: usize = 64 << 10;
-
+/// Reads a body. Its memory follows what has arrived, not what was announced.
 async fn collect(
     frames: &mut Frames,
     declared: Option<usize>,
@@ -223,61 +191,15 @@ async fn collect(
             return Err(BodyRefusal::TooLarge(BodyTooLarge { limit }));
         }
         if needed > body.capacity() {
-            let roomy = (body.capacity() * 2).max(declared.unwrap_or(0).min(FIRST_BYTES));
-            let capacity = roomy.min(most).max(needed);
-            held.grow_to(capacity).map_err(|BodiesFull| BodyRefusal::Full)?;
+            let capacity = (body.capacity() * 2).min(most).max(needed);
+            held.grow_to(capacity).map_err(|MemoryFull| BodyRefusal::Full)?;
             body.reserve_exact(capacity - body.len());
         }
         body.extend_from_slice(&frame);
     }
+    // The values that are parsed from the body take as much again.
+    held.grow_to(2 * body.len()).map_err(|MemoryFull| BodyRefusal::Full)?;
     Ok(Bytes::from(body))
-}
-
-/// The memory one body takes, until this is dropped.
-pub struct Reservation {
-    memory: Arc<Semaphore>,
-    kib: usize,
-    permits: Vec<OwnedSemaphorePermit>,
-}
-
-impl Reservation {
-    fn none(memory: &Arc<Semaphore>) -> Self {
-        Self { memory: memory.clone(), kib: 0, permits: Vec::new() }
-    }
-
-    /// Holds so many bytes.
-    ///
-    /// # Errors
-    /// [`BodiesFull`], and it holds what it held.
-    pub fn grow_to(&mut self, bytes: usize) -> Result<(), BodiesFull> {
-        let more = bytes.div_ceil(1 << 10).saturating_sub(self.kib);
-        if more == 0 {
-            return Ok(());
-        }
-        let permits = u32::try_from(more).map_err(|_| BodiesFull)?;
-        let taken = self.memory.clone().try_acquire_many_owned(permits).map_err(|_| BodiesFull)?;
-        match self.permits.first_mut() {
-            Some(permits) => permits.merge(taken),
-            None => self.permits.push(taken),
-        }
-        self.kib += more;
-        metrics::gauge!("tertulia_http_body_bytes").increment((more << 10) as f64);
-        Ok(())
-    }
-
-    /// Gives back the memory beyond so many bytes.
-    pub fn shrink_to(&mut self, bytes: usize) {
-        let less = self.kib.saturating_sub(bytes.div_ceil(1 << 10));
-        drop(self.permits.first_mut().and_then(|permits| permits.split(less)));
-        self.kib -= less;
-        metrics::gauge!("tertulia_http_body_bytes").decrement((less << 10) as f64);
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        metrics::gauge!("tertulia_http_body_bytes").decrement((self.kib << 10) as f64);
-    }
 }
 
 /// Why a body is not taken.
@@ -293,7 +215,7 @@ impl BodyRefusal {
         let (reason, error) = match self {
             Self::TooLarge(e) => ("body_too_large", e.into()),
             Self::Timeout(e) => ("body_timeout", e.into()),
-            Self::Full => ("bodies_full", BodiesFull.into()),
+            Self::Full => ("memory_full", MemoryFull.into()),
             Self::Broken => ("body_broken", BodyBroken.into()),
         };
         metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
@@ -319,8 +241,7 @@ impl<E: Endpoint> Endpoint for BodyRead<E> {
     type Output = Response;
 
     async fn call(&self, mut request: Request) -> poem::Result<Self::Output> {
-        request.set_data(BodyMemory(self.read.memory.clone()));
-        let _held = self.read.fill(&mut request).await.map_err(BodyRefusal::into_error)?;
+        self.read.fill(&mut request).await.map_err(BodyRefusal::into_error)?;
         self.inner.call(request).await.map(IntoResponse::into_response)
     }
 }
@@ -329,16 +250,25 @@ impl<E: Endpoint> Endpoint for BodyRead<E> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::base::memory::Memory;
     use crate::base::seams::SystemSpawn;
     use poem::endpoint::make;
     use poem::{Body, EndpointExt as _};
 
     fn small() -> BodyOptions {
-        BodyOptions { body_bytes_max: 4_096, bodies_bytes_max: 8_192, ..BodyOptions::default() }
+        BodyOptions { body_bytes_max: 4_096, ..BodyOptions::default() }
     }
 
-    fn chunked(chunks: Vec<io::Result<&'static [u8]>>) -> Request {
-        Request::builder().body(Body::from_bytes_stream(futures_util::stream::iter(chunks)))
+    fn charged_to(memory: &Memory, body: Body) -> Request {
+        Request::builder().extension(memory.of_stranger([192, 0, 2, 1].into())).body(body)
+    }
+
+    fn chunks(chunks: Vec<io::Result<&'static [u8]>>) -> Body {
+        Body::from_bytes_stream(futures_util::stream::iter(chunks))
+    }
+
+    fn chunked(all: Vec<io::Result<&'static [u8]>>) -> Request {
+        charged_to(&Memory::default(), chunks(all))
     }
 
     fn echo(read: &ReadBody) -> impl Endpoint<Output = Response> + use<> {
@@ -351,13 +281,14 @@ mod tests {
     #[tokio::test]
     async fn bodies_arrive_whole_and_their_memory_comes_back() {
         let read = ReadBody::new(small(), Arc::new(SystemSpawn));
-        let app = echo(&read);
+        let (app, memory) = (echo(&read), Memory::default());
         for _ in 0..5 {
-            let request = chunked(vec![Ok(&[1; 4_000]), Ok(&[2; 90]), Ok(&[3; 6])]);
+            let body = chunks(vec![Ok(&[1; 4_000]), Ok(&[2; 90]), Ok(&[3; 6])]);
+            let request = charged_to(&memory, body);
             let body = app.call(request).await.unwrap().into_body().into_vec().await.unwrap();
             assert_eq!((body.len(), body[0], body[4_000], body[4_095]), (4_096, 1, 2, 3));
         }
-        assert_eq!(read.memory.available_permits(), 8);
+        assert_eq!(memory.taken(), 0);
     }
 
     #[tokio::test]
@@ -383,28 +314,44 @@ mod tests {
         let read =
             ReadBody::new(BodyOptions { body_time: within, ..small() }, Arc::new(SystemSpawn));
         let silent = futures_util::stream::pending::<io::Result<Bytes>>();
-        let request = Request::builder().body(Body::from_bytes_stream(silent));
+        let request = charged_to(&Memory::default(), Body::from_bytes_stream(silent));
         let error = echo(&read).call(request).await.unwrap_err();
         assert_eq!(error.downcast_ref(), Some(&BodyTimeout { within }));
         assert_eq!(error.status(), StatusCode::REQUEST_TIMEOUT);
     }
 
     #[tokio::test]
-    async fn all_bodies_together_are_bounded() {
-        let read = ReadBody::new(small(), Arc::new(SystemSpawn));
-        let hold = make(|_| std::future::pending::<()>()).with(read.clone());
-        let mut held = Vec::new();
+    async fn a_body_is_charged_for_what_has_arrived() {
+        let (read, memory) = (ReadBody::new(small(), Arc::new(SystemSpawn)), Memory::default());
+        let one_byte = futures_util::stream::iter([Ok::<_, io::Error>(&b"x"[..])]);
+        let body = Body::from_bytes_stream(one_byte.chain(futures_util::stream::pending()));
+        let mut request = charged_to(&memory, body);
+        request.headers_mut().insert(header::CONTENT_LENGTH, 4_096.into());
+        let app = echo(&read);
+        let mut call = Box::pin(app.call(request));
+        assert!(futures_util::poll!(call.as_mut()).is_pending());
+        assert_eq!(memory.taken(), 1);
+    }
+
+    #[tokio::test]
+    async fn the_bodies_of_one_account_are_bounded() {
+        let (read, memory) =
+            (ReadBody::new(small(), Arc::new(SystemSpawn)), Memory::new(0, 32_768));
+        let hold = make(|request| async move {
+            let _request: Request = request;
+            std::future::pending::<()>().await;
+        });
+        let (hold, mut held) = (hold.with(read.clone()), Vec::new());
         for _ in 0..2 {
-            let mut call = Box::pin(hold.call(chunked(vec![Ok(&[1; 4_096])])));
+            let mut call = Box::pin(hold.call(charged_to(&memory, chunks(vec![Ok(&[1; 4_096])]))));
             assert!(futures_util::poll!(call.as_mut()).is_pending());
             held.push(call);
         }
-        let error = echo(&read).call(chunked(vec![Ok(b"x")])).await.unwrap_err();
-        assert_eq!(error.downcast_ref(), Some(&BodiesFull));
+        let one_more = async || echo(&read).call(charged_to(&memory, "x".into())).await;
+        let error = one_more().await.unwrap_err();
+        assert_eq!(error.downcast_ref(), Some(&MemoryFull));
         assert_eq!(error.status(), StatusCode::SERVICE_UNAVAILABLE);
-        // No body, no memory.
-        echo(&read).call(Request::default()).await.unwrap();
         held.pop();
-        echo(&read).call(chunked(vec![Ok(b"x")])).await.unwrap();
+        one_more().await.unwrap();
     }
 }

@@ -1,12 +1,16 @@
 //! One connection: handshake, protocol, requests, end.
 
-use super::io::{Answering, Guarded, Refuse, ResponseGuard};
+use super::answers::{AnswerBody, until_stalled};
+use super::io::{Answering, Guarded, Refuse};
 use super::upgraded::Upgrades;
 use super::{App, Options, refusal, tls};
+use crate::base::connections::Admitted;
+use crate::base::limits::HTTP2_WINDOW_BYTES;
 use crate::base::seams::{Spawn, Stream};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http_body_util::combinators::BoxBody;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -19,10 +23,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -42,14 +44,12 @@ pub(super) struct Door {
 }
 
 /// An open connection: counted, and holding one of the listener's places.
-pub(super) struct Place {
-    _slot: OwnedSemaphorePermit,
-}
+struct Place(Admitted);
 
 impl Place {
-    fn new(slot: OwnedSemaphorePermit) -> Arc<Self> {
+    fn new(admitted: Admitted) -> Arc<Self> {
         metrics::gauge!("tertulia_http_connections").increment(1.0);
-        Arc::new(Self { _slot: slot })
+        Arc::new(Self(admitted))
     }
 }
 
@@ -60,22 +60,32 @@ impl Drop for Place {
 }
 
 impl Door {
-    /// Serves one connection to its end.
+    /// Serves one connection until it ends, or has to make room for another one.
     pub(super) async fn serve(
         self: Arc<Self>,
         stream: Box<dyn Stream>,
         far: SocketAddr,
-        slot: OwnedSemaphorePermit,
+        admitted: Admitted,
     ) {
-        let place = Place::new(slot);
+        let place = Place::new(admitted);
+        tokio::select! {
+            biased;
+            () = self.talk(stream, far, &place) => {}
+            () = place.0.evicted() => {
+                metrics::counter!("tertulia_http_refused_total", "reason" => "evicted").increment(1);
+            }
+        }
+    }
+
+    async fn talk(self: &Arc<Self>, stream: Box<dyn Stream>, far: SocketAddr, place: &Arc<Place>) {
         // Before its first bytes a connection has asked for nothing: a stop ends it at once.
         let opened = tokio::select! {
             opened = self.open(stream) => opened,
             () = self.stop.cancelled() => return,
         };
         let ended = match opened {
-            Ok((Protocol::Http1, stream)) => self.serve_http1(stream, far, &place).await,
-            Ok((Protocol::Http2, stream)) => self.serve_http2(stream, far).await,
+            Ok((Protocol::Http1, stream)) => self.serve_http1(stream, far, place).await,
+            Ok((Protocol::Http2, stream)) => self.serve_http2(stream, far, place).await,
             Err(error) => {
                 let reason = if self.tls.is_some() { "handshake" } else { "silent" };
                 metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
@@ -120,19 +130,23 @@ impl Door {
         let service = service_fn(move |r| {
             // Shared with an upgraded connection, whose bytes are no header either.
             let began = Arc::new(answering.begin());
-            let upgrades =
-                Upgrades { door: door.clone(), hold: Arc::new((place.clone(), began.clone())) };
+            let hold = Arc::new((place.clone(), place.0.busy(), began.clone()));
+            let (upgrades, busy) = (Upgrades { door: door.clone(), hold }, place.0.busy());
             let answer = door.clone().answer(r, far, scheme.clone(), Some(upgrades));
-            async move {
-                let answer = answer.await?;
-                Ok::<_, Infallible>(answer.map(|body| TrackedBody { body, _answers: began }))
-            }
+            answer.map(|answer| {
+                Ok::<_, Infallible>(answer.map(|body| AnswerBody::new(body, (busy, Some(began)))))
+            })
         });
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
-        self.drive(connection, http1::UpgradeableConnection::graceful_shutdown).await
+        self.drive(connection, None, http1::UpgradeableConnection::graceful_shutdown).await
     }
 
-    async fn serve_http2(self: &Arc<Self>, stream: ClientStream, far: SocketAddr) -> Ended {
+    async fn serve_http2(
+        self: &Arc<Self>,
+        stream: ClientStream,
+        far: SocketAddr,
+        place: &Arc<Place>,
+    ) -> Ended {
         let mut builder = http2::Builder::new(Executor(self.clone()));
         // Up to twice the bound there is an answer with a body, above it a bare one.
         let header_bytes_max = self.options.header_bytes_max.saturating_mul(2);
@@ -141,27 +155,45 @@ impl Door {
             .timer(TokioTimer::new())
             .max_concurrent_streams(self.options.http2_streams_max)
             .max_header_list_size(header_bytes_max)
+            .initial_connection_window_size(HTTP2_WINDOW_BYTES)
             .keep_alive_interval(HTTP2_PING_PERIOD)
             .keep_alive_timeout(HTTP2_PING_TIME);
         let (door, scheme) = (self.clone(), self.scheme());
-        let service = service_fn(move |r| door.clone().answer(r, far, scheme.clone(), None));
+        let service = service_fn(move |r| {
+            let (answer, busy) =
+                (door.clone().answer(r, far, scheme.clone(), None), place.0.busy());
+            answer.map(|it| Ok::<_, Infallible>(it.map(|body| AnswerBody::new(body, (busy, None)))))
+        });
         let connection = builder.serve_connection(TokioIo::new(stream), service);
-        self.drive(connection, http2::Connection::graceful_shutdown).await
+        self.drive(connection, Some(&place.0), http2::Connection::graceful_shutdown).await
     }
 
-    /// Drives a connection to its end, its graceful end on `stop`, or until it is cut.
-    async fn drive<C>(&self, connection: C, graceful: impl FnOnce(Pin<&mut C>)) -> Ended
+    /// Drives a connection to its end, its graceful end on `stop`, or until it is cut. `watched`: the
+    /// connection also ends when it is idle; hyper sees to that only in HTTP/1.1.
+    async fn drive<C>(
+        &self,
+        connection: C,
+        watched: Option<&Admitted>,
+        graceful: impl FnOnce(Pin<&mut C>),
+    ) -> Ended
     where
         C: Future<Output = hyper::Result<()>>,
     {
-        let mut connection = pin!(connection);
+        let idle_for = async |time| match watched {
+            Some(admitted) => admitted.idle_for(time).await,
+            None => std::future::pending().await,
+        };
+        let (mut connection, idle_time) = (pin!(connection), self.options.idle_time);
         tokio::select! {
             ended = connection.as_mut() => return Ok(ended?),
             () = self.stop.cancelled() => graceful(connection.as_mut()),
+            () = idle_for(idle_time) => graceful(connection.as_mut()),
         }
         tokio::select! {
             ended = connection => Ok(ended?),
             () = self.cut.cancelled() => Ok(()),
+            // A graceful end waits for the client, which may never answer.
+            () = idle_for(idle_time + self.options.header_time) => Ok(()),
         }
     }
 
@@ -175,7 +207,7 @@ impl Door {
         far: SocketAddr,
         scheme: Scheme,
         upgrades: Option<Upgrades>,
-    ) -> Result<hyper::Response<BoxBody<Bytes, io::Error>>, Infallible> {
+    ) -> hyper::Response<BoxBody<Bytes, io::Error>> {
         let local = LocalAddr(Addr::SocketAddr(self.local));
         let remote = RemoteAddr(Addr::SocketAddr(far));
         let mut request = Request::from((request, local, remote, scheme));
@@ -185,7 +217,7 @@ impl Door {
         if let Some(refused) = refusal::judge(&request, self.options.header_bytes_max) {
             request.set_data(refused);
         }
-        Ok(self.app.get_response(request).await.into())
+        self.app.get_response(request).await.into()
     }
 }
 
@@ -225,42 +257,18 @@ async fn first_bytes(
     Ok((protocol, Guarded::new(Bytes::from(seen), stream, stall_time)))
 }
 
-/// The body of an HTTP/1.1 answer: the request is being answered until it is handed over.
-struct TrackedBody {
-    body: BoxBody<Bytes, io::Error>,
-    _answers: Arc<ResponseGuard>,
-}
-
-impl Body for TrackedBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
 /// Runs the requests of an HTTP/2 connection as tasks of their own, counted and cut like the connection.
 #[derive(Clone)]
 struct Executor(Arc<Door>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, request: F) {
-        let cut = self.0.cut.clone();
+        let (cut, stall_time) = (self.0.cut.clone(), self.0.options.stall_time);
+        // Each future that takes the request over would otherwise hold a copy of it.
+        let request = Box::pin(request);
         let task = async move {
             tokio::select! {
-                () = request => {}
+                () = until_stalled(request, stall_time) => {}
                 () = cut.cancelled() => {}
             }
         };

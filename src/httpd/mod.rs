@@ -9,6 +9,7 @@
 //! outermost first: the translation of errors, [`body::ReadBody`] (it reads before a slot is
 //! taken, so that a slow body costs no slot), [`in_flight::CapInFlight`], the routes.
 
+mod answers;
 pub mod body;
 mod connection;
 pub mod in_flight;
@@ -17,15 +18,16 @@ pub mod refusal;
 mod tls;
 pub mod upgraded;
 
+use crate::base::connections::Connections;
 use crate::base::limits;
 use crate::base::seams::{Listener, Spawn, Stream};
 use connection::Door;
+use ipnet::IpNet;
 use poem::Response;
 use poem::endpoint::DynEndpoint;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -35,14 +37,16 @@ pub type App = Arc<dyn DynEndpoint<Output = Response>>;
 /// What a listener allows its clients.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Open connections; above it clients wait in the kernel's queue.
+    /// Open connections, shared by address.
     pub connections_max: usize,
+    /// Addresses that stand for many clients, and may take more than one address's share.
+    pub proxies: Vec<IpNet>,
     /// Bytes of a request's header; above it the request carries a refusal.
     pub header_bytes_max: usize,
     /// Time for a request's header, from its first byte; for the first request from the
     /// connection's beginning.
     pub header_time: Duration,
-    /// Time an HTTP/1.1 connection may stay open between two requests.
+    /// Time a connection may stay open between two requests.
     pub idle_time: Duration,
     /// Time for the TLS handshake.
     pub handshake_time: Duration,
@@ -56,6 +60,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             connections_max: limits::CONNECTIONS_MAX,
+            proxies: Vec::new(),
             header_bytes_max: limits::HEADER_BYTES_MAX,
             header_time: limits::HEADER_TIME,
             idle_time: limits::IDLE_TIME,
@@ -85,7 +90,6 @@ impl Httpd {
         grace: Duration,
     ) {
         let (tasks, cut) = (TaskTracker::new(), CancellationToken::new());
-        let slots = Arc::new(Semaphore::new(options.connections_max));
         let door = Arc::new(Door {
             app: endpoint.into(),
             tls: tls.map(tokio_rustls::TlsAcceptor::from),
@@ -96,7 +100,7 @@ impl Httpd {
             stop: stop.clone(),
             cut: cut.clone(),
         });
-        let accepting = accept_all(listener, &door, &slots);
+        let accepting = accept_all(listener, &door);
         tokio::select! {
             () = accepting => {}
             () = stop.cancelled() => {}
@@ -112,16 +116,18 @@ impl Httpd {
 }
 
 /// Accepts for ever. Owns the listener: it closes when this is dropped.
-async fn accept_all(listener: Box<dyn Listener>, door: &Arc<Door>, slots: &Arc<Semaphore>) {
+async fn accept_all(listener: Box<dyn Listener>, door: &Arc<Door>) {
+    let connections = Connections::new(door.options.connections_max);
     loop {
-        // Taken before the accept: a client that finds no slot waits in the kernel's queue and
-        // costs this process nothing.
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let (stream, far) = next_stream(listener.as_ref()).await;
-        let guests = door.clone();
-        let served = async move {
-            guests.serve(stream, far, slot).await;
+        let is_proxy =
+            door.options.proxies.iter().any(|net| net.contains(&far.ip().to_canonical()));
+        let Some(admitted) = connections.admit(far.ip(), is_proxy) else {
+            let reason = "too_many_connections";
+            metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+            continue;
         };
+        let served = door.clone().serve(stream, far, admitted);
         door.spawn.task(Box::pin(door.tasks.track_future(served)));
     }
 }

@@ -9,7 +9,7 @@ use bytes::{Buf as _, Bytes};
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::BoxBody;
-use poem::http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
+use poem::http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use poem::http::{Method, StatusCode, Version};
 use poem::{Endpoint as _, Request};
 use std::io;
@@ -23,7 +23,7 @@ use tokio::time::Sleep;
 pub enum HeadRefused {
     /// It has too many bytes or fields.
     TooLarge,
-    /// It is no HTTP.
+    /// It is no HTTP, or does not name exactly one host.
     Malformed,
 }
 
@@ -41,6 +41,11 @@ impl HeadRefused {
 /// Judges the head of a request that was parsed. HTTP/1.1 heads are bounded while they are read;
 /// for HTTP/2 hyper's bound is twice as far, so that there is an answer with a body to be given.
 pub(super) fn judge(request: &Request, bytes_max: usize) -> Option<HeadRefused> {
+    // A proxy and this node must not take a request for two hosts (RFC 9112, section 3.2).
+    let hosts = request.headers().get_all(HOST).iter().count();
+    if hosts > 1 || (hosts == 0 && request.version() == Version::HTTP_11) {
+        return Some(HeadRefused::Malformed.count());
+    }
     if request.version() != Version::HTTP_2 {
         return None;
     }

@@ -235,18 +235,65 @@ async fn a_slow_answer_is_no_slow_header() {
 }
 
 #[tokio::test]
-async fn above_the_cap_connections_wait() {
-    let options = Options { connections_max: 1, ..Options::default() };
+async fn beyond_its_share_an_address_loses_an_idle_connection_and_no_busy_one() {
+    let (slow, app) = Slow::new();
+    let running = serve(app, Options { connections_max: 2, ..Options::default() }, GRACE).await;
+    let mut idle = TcpStream::connect(running.at).await.unwrap();
+    let busy = tokio::spawn(talk(running.at, GET));
+    slow.began.notified().await;
+    assert_eq!(idle.read(&mut [0]).await.unwrap(), 0);
+    let mut refused = TcpStream::connect(running.at).await.unwrap();
+    assert_eq!(refused.read(&mut [0]).await.unwrap(), 0);
+    slow.end.notify_one();
+    assert!(busy.await.unwrap().starts_with("HTTP/1.1 200 OK"));
+    running.ended().await;
+}
+
+/// An HTTP/2 preface, and settings by which no stream has room for any byte of an answer.
+const NO_WINDOW: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x04\0\0\0\0";
+
+/// The types of the frames that come, up to the first one of type `last` or the end of the connection.
+async fn frames_until(tcp: &mut TcpStream, last: u8) -> Vec<u8> {
+    let (mut types, mut head) = (Vec::new(), [0; 9]);
+    while types.last() != Some(&last) && tcp.read_exact(&mut head).await.is_ok() {
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        tcp.read_exact(&mut payload).await.unwrap();
+        types.push(head[3]);
+    }
+    types
+}
+
+#[tokio::test]
+async fn an_http2_stream_that_takes_nothing_is_reset_and_an_idle_connection_ends() {
+    const RESET: u8 = 3;
+    const GO_AWAY: u8 = 7;
+    let options = Options { stall_time: Duration::from_millis(50), ..quick() };
     let running = serve(hello(), options, GRACE).await;
-    let mut first = TcpStream::connect(running.at).await.unwrap();
-    first.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-    let mut byte = [0];
-    first.read_exact(&mut byte).await.unwrap();
-    let mut second = Box::pin(talk(running.at, GET));
-    let early = tokio::time::timeout(Duration::from_millis(50), second.as_mut()).await;
-    assert!(early.is_err(), "no slot is free");
-    drop(first);
-    assert!(second.await.starts_with("HTTP/1.1 200 OK"));
+    let mut tcp = TcpStream::connect(running.at).await.unwrap();
+    // GET http://x/ on stream 1.
+    let get = b"\0\0\x06\x01\x05\0\0\0\x01\x82\x86\x84\x01\x01x";
+    tcp.write_all(&[NO_WINDOW, get].concat()).await.unwrap();
+    let first = frames_until(&mut tcp, RESET).await;
+    assert!(first.ends_with(&[RESET]) && !first.contains(&GO_AWAY), "{first:?}");
+    assert!(frames_until(&mut tcp, u8::MAX).await.contains(&GO_AWAY));
+    running.ended().await;
+}
+
+#[tokio::test]
+async fn a_large_answer_arrives_whole_on_either_protocol() {
+    let bytes: Vec<u8> =
+        (0..3 * limits::ANSWER_SLICE_BYTES + 7).map(|at| (at % 251) as u8).collect();
+    let answer = bytes.clone();
+    let app = poem::endpoint::make_sync(move |_| answer.clone()).map_to_response().boxed();
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let running = serve(App::from(app), Options::default(), GRACE).await;
+    let builder = reqwest::Client::builder;
+    for client in [builder().http1_only(), builder().http2_prior_knowledge()] {
+        let client = client.tls_certs_only([]).build().unwrap();
+        let got = client.get(format!("http://{}/", running.at)).send().await.unwrap();
+        assert_eq!(got.content_length(), Some(bytes.len() as u64));
+        assert!(got.bytes().await.unwrap() == bytes);
+    }
     running.ended().await;
 }
 
@@ -362,7 +409,8 @@ fn with_limit(body_bytes_max: usize) -> App {
     });
     let options = BodyOptions { body_bytes_max, ..BodyOptions::default() };
     let read = ReadBody::new(options, Arc::new(SystemSpawn));
-    Arc::from(length.with(read).map_to_response().boxed())
+    let account = crate::base::memory::Memory::default().of_stranger([127, 0, 0, 1].into());
+    Arc::from(length.with(read).data(account).map_to_response().boxed())
 }
 
 #[tokio::test]

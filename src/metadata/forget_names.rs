@@ -303,6 +303,7 @@ mod tests {
             created_ms: 1,
             expires_ms: None,
             scopes: None,
+            epoch: 0,
         };
         let (generation, value) = (Generation([user; 16]), Value::ApiKey(api_key));
         (RecordKey::new(Kind::ApiKey, id), Draft { generation, state: State::Live, value })

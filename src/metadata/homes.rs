@@ -25,7 +25,7 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -75,6 +75,7 @@ pub(super) struct Homes {
     /// The latest layout version that has reached every node, also those that have left by it. A node that
     /// it has not reached has heard nothing for so long that it trusts none of its records.
     pub(super) known_layout: AtomicU64,
+    pub(super) listener: OnceLock<super::notices::Listener>,
 }
 
 /// When this node last heard all that each member knew: the time (boottime, ms) before it asked.
@@ -111,6 +112,7 @@ impl Homes {
             heard: Mutex::default(),
             hears: Notify::new(),
             known_layout: AtomicU64::new(1),
+            listener: OnceLock::new(),
             parts,
         }))
     }

@@ -43,6 +43,7 @@ mod index;
 mod key_lock;
 pub mod layouts;
 mod learner;
+mod notices;
 mod proposer;
 pub mod recovering;
 pub mod registers;

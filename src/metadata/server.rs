@@ -60,6 +60,10 @@ impl Homes {
                 None => Reply::Refused,
             },
             Question::Acceptors { view, to, after } => self.hand_over(view, to, after).await,
+            Question::Notice(notice) => {
+                self.listener.get().into_iter().for_each(|listener| listener(&notice));
+                Reply::Noted
+            }
         }
     }
 

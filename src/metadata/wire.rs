@@ -42,6 +42,8 @@ pub(super) enum Question {
     /// What have you promised and accepted for the names that the node `to` has to copy, from the one after
     /// `after`? Answered once your node has finished all that it began before that view.
     Acceptors { view: ViewId, to: NodeId, after: Option<RecordKey> },
+    /// A notice for the listener at that node.
+    Notice(Vec<u8>),
 }
 
 /// Whether a name is free at a node; of several nodes' answers the greatest counts.
@@ -88,6 +90,8 @@ pub(super) enum Reply {
     Forgotten(usize),
     /// Acceptor states in the order of names, and the name after which the next page begins, if any.
     Acceptors { floor: Floor, states: Vec<(RecordKey, Acceptor)>, next: Option<RecordKey> },
+    /// The notice has arrived.
+    Noted,
 }
 
 #[cfg(test)]

@@ -91,7 +91,11 @@ impl Freshener {
             let read = read(&*spawn, files).await?;
             (Origin::Files { files: files.clone(), seen: read.digest() }, read.parse(files)?)
         } else {
-            let ca = Box::new(ClientCa::derive(keys, &settings.cluster.name));
+            let ca = Box::new(ClientCa::derive(
+                keys,
+                &settings.cluster.name,
+                &settings.http.certificate_names,
+            ));
             let now_ms = clock.wall_ms();
             let (first, until_ms) = issue(&ca, &hosts, now_ms, &*rng)?;
             (Origin::Authority { ca, hosts, issued_ms: now_ms, until_ms }, first)

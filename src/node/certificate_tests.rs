@@ -77,7 +77,12 @@ async fn start(own: Option<&(String, String)>) -> Running {
         trusted.push(der(chain));
     } else {
         let keys = Keys::derive(&secret(), &settings.cluster.name);
-        trusted.push(der(&ClientCa::derive(&keys, &settings.cluster.name).pem()));
+        trusted.push(der(&ClientCa::derive(
+            &keys,
+            &settings.cluster.name,
+            &settings.http.certificate_names,
+        )
+        .pem()));
     }
     let disk = FileDisk::open(folder.path().join("store")).unwrap();
     let mut parts = Parts::system(Arc::new(disk), secret(), Arc::new(String::new));

@@ -65,6 +65,7 @@ impl Entrance {
             node,
             ready: watched,
             metrics: parts.metrics.clone(),
+            metrics_access: settings.http.metrics,
             rng: parts.rng.clone(),
             behind: OnceLock::new(),
         });
@@ -81,7 +82,7 @@ impl Entrance {
             listener,
             tls,
             starting.app(),
-            Options::default(),
+            Options { proxies: settings.http.trusted_proxies.clone(), ..Options::default() },
             parts.spawn.clone(),
             stopping.clone(),
             settings.shutdown.grace,

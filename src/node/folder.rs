@@ -14,6 +14,8 @@ pub const STORE: &str = "tertulia.redb";
 pub const CA: &str = "ca.pem";
 /// The cluster secret, where none is configured.
 pub const SECRET: &str = "secret";
+/// The token with which the first administrator registers; it is there only until then.
+pub const SETUP_TOKEN: &str = "setup-token";
 /// The decimal id of the serving process.
 pub const PID: &str = "pid";
 
@@ -60,7 +62,7 @@ pub fn prepare(folder: &Path) -> Result<(), FolderError> {
             let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
             // A folder in which a start was cut short, or that was prepared with settings or a
             // secret, is ours too.
-            let known = [STORE, CA, SECRET, PID, "tertulia.toml"];
+            let known = [STORE, CA, SECRET, SETUP_TOKEN, PID, "tertulia.toml"];
             let ours = names.iter().any(|name| known.iter().any(|k| *name == **k));
             // A disk of its own has this in its root.
             let is_empty = names.iter().all(|name| name == "lost+found");

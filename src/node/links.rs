@@ -98,7 +98,8 @@ impl Links {
         let mut seeds = Seeds::new(settings.other_seeds(), dialer, addresses);
         let spawn = entrance.spawn.clone();
         let (handlers, strangers) = (Arc::default(), Arc::default());
-        let doors = Doors { tls: tls.clone(), me, handlers, strangers, spawn };
+        let doors =
+            Doors { tls: tls.clone(), me, handlers, strangers, addresses: found.clone(), spawn };
         let waits = (&entrance.ready, &*parts.rng);
         let (first, layouts) =
             enter((born, settings), known, (doors, &reach, &mut seeds), waits).await?;
@@ -202,7 +203,14 @@ impl Links {
     pub(super) fn doors_for_strangers(&self, me: Myself, spawn: &Arc<dyn Spawn>) -> Doors {
         let strangers = Arc::new(self.strangers.clone());
         let (tls, spawn) = (self.tls.clone(), spawn.clone());
-        Doors { tls, me, handlers: Arc::default(), strangers, spawn }
+        Doors {
+            tls,
+            me,
+            handlers: Arc::default(),
+            strangers,
+            addresses: self.addresses.clone(),
+            spawn,
+        }
     }
 
     /// Serves the other nodes until this node's workers are stopped.

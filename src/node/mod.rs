@@ -26,3 +26,4 @@ pub use certificate::CertificateError;
 pub use parts::Parts;
 pub use running::Node;
 pub use start_error::StartError;
+pub use wiring::uncertified;

@@ -31,12 +31,13 @@ pub struct Parts {
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Whether nodes speak TLS with each other. Only a simulation turns it off.
     pub peer_tls: bool,
-    /// Called once the store is known to be this node's, before the listener opens.
+    /// Called once the store is known to be this node's, before the listener opens; with whether the node
+    /// knows of no administrator.
     pub before_listening: Option<Hook>,
 }
 
 /// Something that is done once, and may fail with a reason.
-pub type Hook = Box<dyn FnOnce() -> Result<(), String> + Send + Sync>;
+pub type Hook = Box<dyn FnOnce(bool) -> Result<(), String> + Send + Sync>;
 
 impl Parts {
     /// The operating system's parts around a disk and a secret.

@@ -156,13 +156,16 @@ impl Node {
     ) -> Result<Self, StartError> {
         parts.clock = born.clock.clone();
         let fresh = if settings.http.tls {
+            wiring::uncertified(&settings).into_iter().for_each(|why| tracing::warn!("{why}"));
             let hosts = wiring::hosts(&settings);
             Some(Freshener::begin(&parts, &settings, &keys, hosts).await?)
         } else {
             None
         };
         if let Some(hook) = parts.before_listening.take() {
-            hook().map_err(StartError::Unusable)?;
+            let lacks_admin =
+                born.catalog.count_admins() == 0 && settings.auth.first_admin.is_none();
+            hook(lacks_admin).map_err(StartError::Unusable)?;
         }
         let entrance = Entrance::open(&parts, &settings, born.identity.node, fresh).await?;
         // Ends all that runs if the start fails from here on, or is dropped.
@@ -191,9 +194,6 @@ impl Node {
                     password.clone(),
                 );
             }
-        } else if is_alone && !settings.registration_open() && node.broker.access.has_no_users() {
-            node.stop_quietly().await;
-            return Err(StartError::Nobody);
         }
         starting.serve(wiring::api(&node, &parts, &settings));
         node.ready.send_replace(wiring::standing(&node));
@@ -304,10 +304,10 @@ impl Node {
         let _ = tokio::time::timeout(wait, ready.wait_for(is_known)).await;
     }
 
-    /// Whether the first user to register becomes administrator.
+    /// Whether the cluster still waits for its first administrator, as far as this node knows.
     #[must_use]
     pub fn wants_first_admin(&self) -> bool {
-        self.broker.access.has_no_users()
+        self.broker.access.wants_first_admin()
     }
 
     /// Checks now, and not only at the next interval, whether clients are to see another certificate.
@@ -386,16 +386,11 @@ impl Node {
         self.stopping.cancel();
         self.server.close();
         self.server.wait().await;
-        self.stop_quietly().await;
-        tracing::info!("stopped");
-    }
-
-    async fn stop_quietly(&self) {
-        self.stopping.cancel();
         self.workers.cancel();
         self.tasks.close();
         self.tasks.wait().await;
         self.store.clone().close().await;
+        tracing::info!("stopped");
     }
 
     /// Persists the service clock when nothing else is written [F11].

@@ -108,12 +108,6 @@ pub enum StartError {
          password"
     )]
     Admin(Refusal),
-    /// No user could ever log in.
-    #[error(
-        "nobody could log in: registration is closed and there are no users; set \
-         auth.admin_username and auth.admin_password_file"
-    )]
-    Nobody,
     /// The start was given up; see [`super::Node::start_unless`].
     #[error("the node was told to end before it served")]
     GivenUp,

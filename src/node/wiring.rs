@@ -36,7 +36,8 @@ const SWEEP_PERIOD: Duration = Duration::from_secs(30);
 /// How often a node checks whether it hears from the others.
 const STANDING_PERIOD: Duration = Duration::from_millis(250);
 
-/// The names under which a client may reach this node.
+/// The names under which a client may reach this node, as far as the cluster's authority may speak for them:
+/// one other name would make the whole certificate invalid.
 pub(super) fn hosts(settings: &Settings) -> Vec<String> {
     let mut hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
     let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -46,11 +47,27 @@ pub(super) fn hosts(settings: &Settings) -> Vec<String> {
     for host in [Some(own), listened, advertised].into_iter().flatten() {
         // A machine may have a name that fits no certificate; clients cannot use it either.
         let fits = rustls_pki_types::ServerName::try_from(host.as_str()).is_ok();
-        if fits && !hosts.contains(&host) {
+        if fits && settings.http.certificate_names.has(&host) && !hosts.contains(&host) {
             hosts.push(host);
         }
     }
     hosts
+}
+
+/// What an operator has to be told if clients cannot verify this node under the host that they are to use.
+#[must_use]
+pub fn uncertified(settings: &Settings) -> Option<String> {
+    let http = &settings.http;
+    let host =
+        http.advertise.as_ref().map_or_else(|| http.listen.ip().to_string(), |it| it.host.clone());
+    let is_missing = http.tls && http.certificate.is_none() && !http.certificate_names.has(&host);
+    is_missing.then(|| {
+        format!(
+            "the certificate of this node is not valid for {host}; add that host, its domain or its network \
+             to http.certificate_names on every node and give clients the new ca.pem, or set \
+             http.certificate_file"
+        )
+    })
 }
 
 /// Builds the layers from the bottom up.
@@ -144,7 +161,7 @@ fn employ(work: impl Fn(Task), broker: &Arc<Broker>, registers: &Arc<Registers>,
 
 fn broker_settings(settings: &Settings) -> BrokerSettings {
     BrokerSettings {
-        registration_open: settings.registration_open(),
+        registration: settings.auth.registration,
         admin_configured: settings.auth.first_admin.is_some(),
     }
 }
@@ -357,11 +374,13 @@ pub(super) fn api(node: &Node, parts: &Parts, settings: &Settings) -> App {
         node: node.id,
         ready: node.ready.subscribe(),
         metrics: parts.metrics.clone(),
+        metrics_access: settings.http.metrics,
         rng: parts.rng.clone(),
         clock: parts.clock.clone(),
         max_body_bytes: settings.http.max_body_bytes,
         cors_origins: settings.http.cors_origins.clone(),
         trusted_proxies: settings.http.trusted_proxies.clone(),
+        spawn: parts.spawn.clone(),
     };
-    api::served(api, parts.spawn.clone())
+    api::served(api)
 }

@@ -5,7 +5,8 @@
 
 use super::record::Filter;
 use crate::base::limits::{
-    ATTRIBUTE_KEY_CHARS_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, ROUTING_KEY_CHARS_MAX,
+    ATTRIBUTE_KEY_CHARS_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, PATTERN_WORDS_MAX,
+    ROUTING_KEY_CHARS_MAX,
 };
 use crate::message::envelope::is_attribute_key;
 use std::collections::BTreeMap;
@@ -16,6 +17,9 @@ pub enum FilterError {
     /// The pattern is empty or too long.
     #[error("a pattern has 1 to {ROUTING_KEY_CHARS_MAX} characters")]
     PatternLength,
+    /// The pattern has too many words.
+    #[error("a pattern has at most {PATTERN_WORDS_MAX} words; '#' stands for any number")]
+    PatternWords,
     /// Two dots in a row, or one at an end.
     #[error("a pattern is words joined by '.', none of them empty")]
     EmptyWord,
@@ -44,7 +48,9 @@ impl FilterError {
     #[must_use]
     pub fn field(&self) -> &'static str {
         match self {
-            Self::PatternLength | Self::EmptyWord | Self::Wildcard => "routing_key",
+            Self::PatternLength | Self::PatternWords | Self::EmptyWord | Self::Wildcard => {
+                "routing_key"
+            }
             Self::Attributes | Self::AttributeKey(_) | Self::AttributeValue(_) => "attributes",
         }
     }
@@ -78,6 +84,9 @@ fn check_pattern(pattern: &str) -> Result<(), FilterError> {
     if pattern.is_empty() || pattern.chars().count() > ROUTING_KEY_CHARS_MAX {
         return Err(FilterError::PatternLength);
     }
+    if pattern.split('.').count() > PATTERN_WORDS_MAX {
+        return Err(FilterError::PatternWords);
+    }
     for word in pattern.split('.') {
         if word.is_empty() {
             return Err(FilterError::EmptyWord);
@@ -89,48 +98,110 @@ fn check_pattern(pattern: &str) -> Result<(), FilterError> {
     Ok(())
 }
 
-/// Whether a message passes a filter: all conditions must hold.
-///
-/// Takes at most (words of the pattern) × (words of the key) comparisons, whatever the pattern.
-#[must_use]
-pub fn matches(
-    filter: &Filter,
-    routing_key: Option<&str>,
-    attributes: &BTreeMap<String, String>,
-) -> bool {
-    let wanted = filter.routing_key.as_deref();
-    filter.attributes.iter().all(|(key, value)| attributes.get(key) == Some(value))
-        && wanted.is_none_or(|pattern| fits(pattern, routing_key.unwrap_or_default()))
+/// A set of positions in a pattern: bit `i` stands for its word `i`, or for "the first `i` words fit".
+type Positions = u32;
+
+/// What a filter asks for beside its literal words and its attributes, which the [`Matcher`] has by value.
+#[derive(Clone, Copy, Debug, Default)]
+struct Compiled {
+    stars: Positions,
+    hashes: Positions,
+    /// The position after the last word.
+    end: Positions,
+    /// How many attributes a message must have.
+    attributes: usize,
 }
 
-/// Compares word by word. On a mismatch the last `#` takes one word more; an earlier `#` never has to,
-/// because the last one reaches whatever it could.
-fn fits(pattern: &str, key: &str) -> bool {
-    let pattern: Vec<&str> = pattern.split('.').collect();
-    let key: Vec<&str> = if key.is_empty() { Vec::new() } else { key.split('.').collect() };
-    let (mut at, mut word) = (0, 0);
-    // The pattern's position after the last `#`, and the key's first word that this `#` does not take.
-    let mut resume: Option<(usize, usize)> = None;
-    while word < key.len() {
-        match pattern.get(at) {
-            Some(&"#") => {
-                at += 1;
-                resume = Some((at, word));
-            }
-            Some(wanted) if *wanted == "*" || *wanted == key[word] => {
-                at += 1;
-                word += 1;
-            }
-            _ => match &mut resume {
-                Some((behind, taken)) => {
-                    *taken += 1;
-                    (at, word) = (*behind, *taken);
-                }
-                None => return false,
-            },
-        }
+impl Compiled {
+    /// Adds the position behind each `#` that is reached: it may stand for no word. No `#` follows another.
+    fn skip_hashes(&self, reached: Positions) -> Positions {
+        reached | (reached & self.hashes) << 1
     }
-    pattern[at..].iter().all(|rest| *rest == "#")
+}
+
+/// Filters, compiled to be matched together. All ways through a pattern are followed at once, as bits of one
+/// number (the shift-and algorithm), so a key takes one step per word and filter, whatever the patterns are.
+#[derive(Debug, Default)]
+pub struct Matcher {
+    filters: Vec<Compiled>,
+    /// For each literal word, the filters that have it, and where.
+    words: BTreeMap<String, BTreeMap<usize, Positions>>,
+    /// For each attribute's key and value, the filters that ask for it.
+    attributes: BTreeMap<String, BTreeMap<String, Vec<usize>>>,
+}
+
+/// The filters whose patterns fit, for each routing key that was matched already.
+pub type KnownKeys<'a> = BTreeMap<&'a str, Vec<usize>>;
+
+impl Matcher {
+    /// Compiles filters. A pattern of more than [`PATTERN_WORDS_MAX`] words fits no key.
+    pub fn new<'a>(filters: impl IntoIterator<Item = &'a Filter>) -> Self {
+        let mut matcher = Self::default();
+        filters.into_iter().for_each(|filter| matcher.add(filter));
+        matcher
+    }
+
+    fn add(&mut self, filter: &Filter) {
+        let index = self.filters.len();
+        let mut compiled = Compiled { attributes: filter.attributes.len(), ..Compiled::default() };
+        let mut words: Vec<&str> =
+            filter.routing_key.as_deref().unwrap_or("#").split('.').collect();
+        words.dedup_by(|next, word| (*next, *word) == ("#", "#"));
+        if words.len() <= PATTERN_WORDS_MAX {
+            compiled.end = 1 << words.len();
+            for (at, word) in words.into_iter().enumerate() {
+                *match word {
+                    "*" => &mut compiled.stars,
+                    "#" => &mut compiled.hashes,
+                    _ => self.words.entry(word.to_owned()).or_default().entry(index).or_default(),
+                } |= 1 << at;
+            }
+        }
+        for (key, value) in &filter.attributes {
+            let values = self.attributes.entry(key.clone()).or_default();
+            values.entry(value.clone()).or_default().push(index);
+        }
+        self.filters.push(compiled);
+    }
+
+    /// The filters that a message passes, by their order in [`Matcher::new`]. A key that is in `known` is not
+    /// matched again.
+    pub fn passed<'a>(
+        &self,
+        routing_key: Option<&'a str>,
+        attributes: &BTreeMap<String, String>,
+        known: &mut KnownKeys<'a>,
+    ) -> Vec<usize> {
+        let key = routing_key.unwrap_or_default();
+        let fitting = known.entry(key).or_insert_with(|| self.fitting(key));
+        let mut met = vec![0; self.filters.len()];
+        let asking =
+            attributes.iter().filter_map(|(key, value)| self.attributes.get(key)?.get(value));
+        asking.flatten().for_each(|index| met[*index] += 1);
+        fitting
+            .iter()
+            .copied()
+            .filter(|index| met[*index] == self.filters[*index].attributes)
+            .collect()
+    }
+
+    /// The filters whose patterns fit a key.
+    fn fitting(&self, key: &str) -> Vec<usize> {
+        let mut reached: Vec<Positions> = self.filters.iter().map(|it| it.skip_hashes(1)).collect();
+        let mut literal: Vec<Positions> = vec![0; self.filters.len()];
+        for word in key.split('.').filter(|_| !key.is_empty()) {
+            for (index, positions) in self.words.get(word).into_iter().flatten() {
+                literal[*index] = *positions;
+            }
+            for ((reached, literal), filter) in
+                reached.iter_mut().zip(&mut literal).zip(&self.filters)
+            {
+                let passed = *reached & (filter.stars | std::mem::take(literal));
+                *reached = filter.skip_hashes(passed << 1 | *reached & filter.hashes);
+            }
+        }
+        (0..reached.len()).filter(|index| reached[*index] & self.filters[*index].end != 0).collect()
+    }
 }
 
 #[cfg(test)]
@@ -153,6 +224,10 @@ mod tests {
         Filter { routing_key: Some(pattern.to_owned()), attributes: BTreeMap::new() }
     }
 
+    fn matches(filter: &Filter, key: Option<&str>, attributes: &BTreeMap<String, String>) -> bool {
+        Matcher::new([filter]).passed(key, attributes, &mut KnownKeys::new()) == [0]
+    }
+
     fn wants(pattern: &str, key: Option<&str>) -> bool {
         matches(&filter(pattern), key, &BTreeMap::new())
     }
@@ -172,6 +247,22 @@ mod tests {
             let joined = key.join(".");
             prop_assert_eq!(filter(&pattern.join(".")).check(), Ok(()));
             prop_assert_eq!(wants(&pattern.join("."), Some(&joined)), naive(&words, &parts));
+        }
+
+        #[test]
+        fn filters_that_are_compiled_together_match_as_each_does_alone(
+            filters in proptest::collection::vec(
+                ("[ab*#](\\.[ab*#]){0,4}", proptest::collection::btree_map("[kl]", "[xy]", 0..3)), 0..8),
+            messages in proptest::collection::vec(
+                ("[ab](\\.[ab]){0,2}", proptest::collection::btree_map("[kl]", "[xy]", 0..3)), 0..8),
+        ) {
+            let filters: Vec<Filter> =
+                filters.into_iter().map(|(it, attributes)| Filter { attributes, ..filter(&it) }).collect();
+            let (matcher, mut known) = (Matcher::new(&filters), KnownKeys::new());
+            for (key, given) in &messages {
+                let alone = (0..filters.len()).filter(|at| matches(&filters[*at], Some(key), given));
+                prop_assert_eq!(matcher.passed(Some(key), given, &mut known), alone.collect::<Vec<_>>());
+            }
         }
 
         #[test]
@@ -217,13 +308,13 @@ mod tests {
     }
 
     #[test]
-    fn many_hashes_cost_no_more_than_words_times_words() {
-        // A matcher that tries every split would need about 2^60 steps.
-        let pattern = format!("{}b", "#.a.".repeat(60));
-        let key = ["a"; 127].join(".");
-        assert!(filter(&pattern[..pattern.len()]).check().is_ok());
+    fn a_pattern_has_at_most_sixteen_words() {
+        let (pattern, key) = (format!("{}#.b", "#.a.".repeat(7)), ["a"; 127].join("."));
+        assert_eq!(filter(&pattern).check(), Ok(()));
         assert!(!wants(&pattern, Some(&key)));
         assert!(wants(&pattern, Some(&format!("{key}.b"))));
+        assert_eq!(filter(&format!("a.{pattern}")).check(), Err(FilterError::PatternWords));
+        assert!(!wants(&key, Some(&key)), "a pattern that was not checked fits nothing");
     }
 
     #[test]

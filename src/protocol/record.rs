@@ -1,7 +1,11 @@
 //! A record: what the cluster agrees on about one name. It changes only by compare-and-swap on its version,
 //! and spreads by merge: the greater version wins [F8].
 
-use crate::base::ids::{ApiKeyId, Generation, SessionId, UserId};
+mod identity;
+
+pub use identity::{ApiKey, Quotas, Session, User};
+
+use crate::base::ids::{Generation, UserId};
 use crate::layout::seats::Seats;
 use crate::protocol::stream::SubscriptionSet;
 use serde::{Deserialize, Serialize};
@@ -163,88 +167,6 @@ pub enum Value {
     Readers(SubscriptionSet),
     /// The layout.
     Layout(Seats),
-}
-
-/// A user.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct User {
-    /// The id. A user who is made anew under the same name gets another one.
-    pub id: UserId,
-    /// The password's scrypt hash as a PHC string.
-    pub password: String,
-    /// Rises with each new password, so that a remembered check dies with the old one [F21].
-    pub password_version: u64,
-    /// May do all that an owner may, and administer users.
-    pub admin: bool,
-    /// No credential of the user is accepted.
-    pub disabled: bool,
-    /// Wall time of the creation, in ms.
-    pub created_ms: u64,
-    /// Wall time of the last change, in ms.
-    pub updated_ms: u64,
-    /// Rises with each change that ends the user's sessions, in the same version: those that began
-    /// before are over whether or not their own records are gone already.
-    pub sessions_epoch: u64,
-    /// A session of an earlier epoch that stays valid: the user set the new password in it.
-    pub spared: Option<SessionId>,
-}
-
-impl User {
-    /// Whether a session is this user's and was not ended by a change of the user. A session of a later epoch
-    /// is valid: then this copy of the user's record is outdated.
-    #[must_use]
-    pub fn keeps(&self, session: &Session) -> bool {
-        let goes_on = session.epoch >= self.sessions_epoch || self.spared == Some(session.id);
-        session.user == self.id && goes_on
-    }
-}
-
-impl std::fmt::Debug for User {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // No password hash in logs.
-        f.debug_struct("User").field("id", &self.id).field("admin", &self.admin).finish()
-    }
-}
-
-/// A session: its token is known to the client alone.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
-    /// Its public name, and that of its record: the keyed hash of its token.
-    pub id: SessionId,
-    /// The user it belongs to.
-    pub user: UserId,
-    /// The user's name when the session began: the user's record is found by it.
-    pub user_name: String,
-    /// Wall time of the login, in ms.
-    pub created_ms: u64,
-    /// Wall time of its end, in ms.
-    pub expires_ms: u64,
-    /// The address that logged in.
-    pub address: String,
-    /// The user's epoch of sessions at the login.
-    pub epoch: u64,
-    /// The session is accepted only from `address`.
-    pub bound: bool,
-}
-
-/// An API key: its secret is known to the client alone.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ApiKey {
-    /// Its public name, and that of its record: the keyed hash of its token.
-    pub id: ApiKeyId,
-    /// The user it belongs to.
-    pub user: UserId,
-    /// The user's name when the key was made.
-    pub user_name: String,
-    /// What the owner calls it.
-    pub name: String,
-    /// Wall time of its making, in ms.
-    pub created_ms: u64,
-    /// Wall time of its end, in ms; `None`: it has none.
-    pub expires_ms: Option<u64>,
-    /// It gives no other rights than these, and leaves identities alone; `None`: it gives all that
-    /// its user has.
-    pub scopes: Option<BTreeSet<Right>>,
 }
 
 /// A right on an object. Only appended to: the numbers are persisted.

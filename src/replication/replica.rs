@@ -10,6 +10,7 @@ pub mod damaged;
 pub(super) mod eligibility;
 pub(super) mod loading;
 pub(super) mod missed;
+pub mod routes;
 pub(super) mod rows;
 pub mod scan;
 pub mod settings;
@@ -232,12 +233,6 @@ impl Replica {
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.budget.has_room()
-    }
-
-    /// Whether times and groups of messages may be kept in memory.
-    #[must_use]
-    pub fn has_room_for_marks(&self) -> bool {
-        self.budget.has_room_for_marks()
     }
 
     /// Messages of a stream in memory; `None` when it is not loaded.

@@ -102,6 +102,9 @@ impl Operations {
                 let stream = self.targeted(target, deadline).await?;
                 Forwardee::Counted(self.count_here(&stream, reader).await?)
             }
+            Forwarded::Kept(target) => {
+                Forwardee::Kept(self.kept_here(&self.targeted(target, deadline).await?).await?)
+            }
             Forwarded::Adopt(target, reader, filter) => {
                 let stream = self.targeted(target, deadline).await?;
                 Forwardee::Adopted(self.adopt_kept(&stream, reader, &filter).await?)

@@ -1,7 +1,8 @@
 //! Serves connections from other nodes: accepts, shakes hands, greets, answers calls.
 
 use super::greeting::{Greeting, Myself, NO_CLUSTER, Unwelcome};
-use super::{Class, Handler, serve};
+use super::{Class, Handler, Whereabouts, serve};
+use crate::base::connections::{Admitted, Connections};
 use crate::base::ids::{Boot, NodeId};
 use crate::base::limits;
 use crate::base::seams::{Listener, Spawn, Stream};
@@ -11,7 +12,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -25,6 +26,8 @@ pub struct Doors {
     pub handlers: Arc<BTreeMap<u16, Handler>>,
     /// What answers calls of nodes that are in no cluster yet.
     pub strangers: Arc<BTreeMap<u16, Handler>>,
+    /// Where the other nodes are known to be: connections from there do not compete with those of strangers.
+    pub addresses: watch::Receiver<BTreeMap<NodeId, Whereabouts>>,
     /// Runs connections and calls; ends with the node.
     pub spawn: Arc<dyn Spawn>,
 }
@@ -99,15 +102,16 @@ impl Doors {
             (Mutex::default(), RefusalLog::default(), CancellationToken::new());
         let inside = Arc::new(Inside { doors: self, guests, said, closed });
         let _closes = inside.closed.clone().drop_guard();
-        let unknown = Arc::new(Semaphore::new(limits::PEER_HANDSHAKES_MAX));
+        let [of_members, of_strangers] =
+            [(); 2].map(|()| Connections::new(limits::PEER_HANDSHAKES_MAX));
         loop {
-            // Taken before the accept: further connections wait in the kernel's queue.
-            let Ok(slot) = unknown.clone().acquire_owned().await else { return };
             match listener.accept().await {
                 Ok((stream, from)) => {
-                    let guest = inside.clone();
-                    let served = async move { guest.receive(stream, from, slot).await };
-                    inside.doors.spawn.task(Box::pin(served));
+                    let handshakes =
+                        if inside.is_known(from.ip()) { &of_members } else { &of_strangers };
+                    // A handshake is never busy, so the oldest one always makes room.
+                    let Some(slot) = handshakes.admit(from.ip(), false) else { continue };
+                    inside.doors.spawn.task(Box::pin(inside.clone().receive(stream, from, slot)));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "no connection of a node accepted");
@@ -119,16 +123,20 @@ impl Doors {
 }
 
 impl Inside {
-    async fn receive(
-        self: Arc<Self>,
-        stream: Box<dyn Stream>,
-        from: SocketAddr,
-        slot: OwnedSemaphorePermit,
-    ) {
-        let opened = match self.open(stream).await {
-            Ok((stream, far)) => Stay::begin(&self, &far).map(|stay| (stream, far, stay)),
-            Err(refused) => Err(refused),
+    /// Whether another node is known to be at an address.
+    fn is_known(&self, address: IpAddr) -> bool {
+        let is_there = |node: &Whereabouts| node.at.ip().to_canonical() == address.to_canonical();
+        self.doors.addresses.borrow().values().any(is_there)
+    }
+
+    async fn receive(self: Arc<Self>, stream: Box<dyn Stream>, from: SocketAddr, slot: Admitted) {
+        let opened = tokio::select! {
+            biased;
+            opened = self.open(stream) => opened,
+            () = slot.evicted() => Err(Refused::Full),
         };
+        let opened = opened
+            .and_then(|(stream, far)| Stay::begin(&self, &far).map(|stay| (stream, far, stay)));
         drop(slot);
         match opened {
             Ok((stream, far, stay)) => {
@@ -229,14 +237,13 @@ mod tests {
     use tokio::sync::mpsc;
 
     /// Accepts what a test hands in.
-    struct Queue(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Stream>>>);
+    struct Queue(tokio::sync::Mutex<mpsc::Receiver<(Box<dyn Stream>, SocketAddr)>>);
 
     impl Listener for Queue {
         fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
             Box::pin(async {
                 let next = self.0.lock().await.recv().await;
-                let gone = || io::Error::other("the test is over");
-                Ok((next.ok_or_else(gone)?, self.local_addr()))
+                next.ok_or_else(|| io::Error::other("the test is over"))
             })
         }
 
@@ -245,19 +252,50 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_connection_meant_for_another_node_takes_the_place_of_none() {
-        let me = |node| Myself { cluster: [7; 32], node: NodeId(node), boot: Boot(1) };
+    const MEMBER: [u8; 4] = [192, 0, 2, 1];
+
+    fn me(node: u64) -> Myself {
+        Myself { cluster: [7; 32], node: NodeId(node), boot: Boot(1) }
+    }
+
+    /// Serves as node 1, which knows node 2 to be at `MEMBER`. Returns a way to connect from any address.
+    fn serving() -> impl AsyncFn([u8; 4]) -> Box<dyn Stream> {
         let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
-        let handlers = Arc::new(BTreeMap::from([(1, echo)]));
-        let spawn = Arc::new(SystemSpawn);
-        let doors = Doors { tls: None, me: me(1), handlers, strangers: Arc::default(), spawn };
+        let (handlers, spawn) = (Arc::new(BTreeMap::from([(1, echo)])), Arc::new(SystemSpawn));
+        let member = Whereabouts { at: (MEMBER, 7421).into(), boot: Boot(1) };
+        let addresses = watch::channel(BTreeMap::from([(NodeId(2), member)])).1;
+        let strangers = Arc::default();
+        let doors = Doors { tls: None, me: me(1), handlers, strangers, addresses, spawn };
         let (connect, accepted) = mpsc::channel(1);
         tokio::spawn(async move { doors.run(&Queue(accepted.into())).await });
-        let dial = async |sought| {
+        async move |from| {
             let (here, there) = tokio::io::duplex(1 << 16);
-            connect.send(Box::new(there) as Box<dyn Stream>).await.unwrap();
-            let mut here: Box<dyn Stream> = Box::new(here);
+            connect.send((Box::new(there) as Box<dyn Stream>, (from, 1).into())).await.unwrap();
+            Box::new(here) as Box<dyn Stream>
+        }
+    }
+
+    /// Time stands still, so no silent connection ends by itself.
+    #[tokio::test(start_paused = true)]
+    async fn silent_connections_keep_no_node_out() {
+        let (connect, began) = (serving(), Instant::now());
+        let mut slow_member = connect(MEMBER).await;
+        let mut silent = Vec::new();
+        for n in 0..4 * limits::PEER_HANDSHAKES_MAX {
+            silent.push(connect([10, 0, (n / 256) as u8, n as u8]).await);
+        }
+        let mut newcomer = connect([10, 9, 9, 9]).await;
+        for (node, stream) in [(2, &mut slow_member), (3, &mut newcomer)] {
+            me(node).greet(stream, Class::Data, Some(NodeId(1))).await.unwrap();
+        }
+        assert_eq!(began.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test]
+    async fn a_connection_meant_for_another_node_takes_the_place_of_none() {
+        let connect = serving();
+        let dial = async |sought| {
+            let mut here = connect(MEMBER).await;
             let greeted = me(2).greet(&mut here, Class::Data, Some(NodeId(sought))).await;
             greeted.map(|_| Client::new(here, Class::Data, &SystemSpawn))
         };

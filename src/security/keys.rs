@@ -7,10 +7,12 @@ use crate::base::rng::Rng;
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use hkdf::Hkdf;
 use sha2::Sha256;
 use std::sync::Arc;
+use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
 /// Bytes of a cluster secret, at least.
@@ -90,6 +92,8 @@ pub struct Keys {
     store: Zeroizing<[u8; 32]>,
     /// Marks cursors as ours.
     cursor: MacKey,
+    /// The setup token.
+    setup: Zeroizing<[u8; 32]>,
 }
 
 impl Keys {
@@ -106,6 +110,7 @@ impl Keys {
             gossip: expand(&hkdf, &[b"tertulia/1 gossip"]),
             store: expand(&hkdf, &[b"tertulia/1 store"]),
             cursor: MacKey::new(&expand(&hkdf, &[b"tertulia/1 cursors"])),
+            setup: expand(&hkdf, &[b"tertulia/1 setup token"]),
         }
     }
 
@@ -114,6 +119,22 @@ impl Keys {
     #[must_use]
     pub fn id(&self) -> u32 {
         self.id
+    }
+
+    /// The token with which the first administrator registers. Equal on every node; it tells nothing of the
+    /// secret.
+    #[must_use]
+    pub fn setup_token(&self) -> Zeroizing<String> {
+        let mut token = Zeroizing::new(String::with_capacity(48));
+        token.push_str("ttf_");
+        URL_SAFE_NO_PAD.encode_string(&self.setup[..], &mut token);
+        token
+    }
+
+    /// Whether a text is the setup token. Takes the same time wherever they differ.
+    #[must_use]
+    pub fn is_setup_token(&self, text: &str) -> bool {
+        text.trim().as_bytes().ct_eq(self.setup_token().as_bytes()).into()
     }
 
     /// Wraps a stream's data key for its record. 61 bytes; format tag, nonce, sealed key.

@@ -2,10 +2,12 @@
 //! server's side of a handshake.
 //!
 //! The authority follows from the cluster secret, so every node has the same one without asking
-//! another. It signs for clients' HTTPS alone: nodes know each other by another [F30].
+//! another. It signs for clients' HTTPS alone: nodes know each other by another [F30]. Its certificate
+//! names the hosts that it may speak for, so a client that trusts it trusts it with no other site.
 
 use super::keys::Keys;
 use crate::base::rng::Rng;
+use crate::config::CertificateNames;
 use p256::ecdsa::signature::Signer as _;
 use p256::ecdsa::{Signature, SigningKey};
 use p256::elliptic_curve::bigint::U256;
@@ -13,9 +15,10 @@ use p256::elliptic_curve::ops::Reduce as _;
 use p256::pkcs8::{EncodePrivateKey as _, LineEnding};
 use p256::{NonZeroScalar, SecretKey};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
-    SignatureAlgorithm, date_time_ymd,
+    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyUsagePurpose, NameConstraints,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
+    date_time_ymd,
 };
 use rustls_pki_types::DnsName;
 use sha2::{Digest as _, Sha256};
@@ -85,9 +88,9 @@ pub struct Issued {
 impl ClientCa {
     /// Derives the authority: a P-256 key from the cluster's keys, a certificate with fixed dates.
     #[must_use]
-    pub fn derive(keys: &Keys, cluster_name: &str) -> Self {
+    pub fn derive(keys: &Keys, cluster_name: &str, names: &CertificateNames) -> Self {
         let name = format!("Tertulia client CA {cluster_name}");
-        let (issuer, certificate) = authority(&keys.client_ca, &name);
+        let (issuer, certificate) = authority(&keys.client_ca, &name, Some(names));
         Self { issuer, pem: certificate.pem() }
     }
 
@@ -152,11 +155,27 @@ pub fn server_config(shown: Arc<Shown>) -> Result<rustls::ServerConfig, TlsError
     Ok(config)
 }
 
-/// An authority of that name: a P-256 key from these bytes, a certificate with fixed dates.
-fn authority(bytes: &[u8; 48], name: &str) -> (Issuer<'static, CaKey>, rcgen::Certificate) {
+/// An authority of that name: a P-256 key from these bytes, a certificate with fixed dates. `hosts`: the
+/// only ones that it may speak for.
+fn authority(
+    bytes: &[u8; 48],
+    name: &str,
+    hosts: Option<&CertificateNames>,
+) -> (Issuer<'static, CaKey>, rcgen::Certificate) {
     let key = CaKey::new(&secret_of(bytes));
     let mut params = CertificateParams::default();
-    params.serial_number = Some(serial_of(&key.public));
+    // Browsers refuse two certificates of one issuer and serial number that differ.
+    let mut content = key.public.clone();
+    params.name_constraints = hosts.map(|CertificateNames { domains, networks }| {
+        let texts = domains.iter().cloned().chain(networks.iter().map(ToString::to_string));
+        content.extend(texts.collect::<Vec<_>>().join(",").bytes());
+        let domains = domains.iter().cloned().map(GeneralSubtree::DnsName);
+        let networks =
+            networks.iter().map(|it| CidrSubnet::from_addr_prefix(it.addr(), it.prefix_len()));
+        let permitted_subtrees = domains.chain(networks.map(GeneralSubtree::IpAddress)).collect();
+        NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() }
+    });
+    params.serial_number = Some(serial_of(&content));
     params.distinguished_name = named(name);
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2070, 1, 1);

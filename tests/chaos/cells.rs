@@ -130,7 +130,7 @@ async fn hosts(fault: Fault, grown: bool) -> Cluster {
         address: SocketAddr::new(host(at).parse().unwrap(), 7420),
     };
     let settings = [
-        ("TERTULIA_AUTH__REGISTRATION", "open"),
+        ("TERTULIA_HTTP__CERTIFICATE_NAMES", "10.0.0.0/8"),
         ("TERTULIA_STORE__RESERVE_BYTES", RESERVE_BYTES),
         ("LD_PRELOAD", "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
@@ -223,7 +223,7 @@ impl Strike {
 /// Runs one cell; returns its line of the results.
 async fn cell(mix: Mix, fault: Fault, time: Duration, grown: bool) -> Value {
     let mut cluster = hosts(fault, grown).await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     let clients = load.begin(mix);
     if grown {
         grow(&cluster, &load).await;

@@ -77,7 +77,7 @@ async fn all_wait(load: &Load, at: usize, queues: &[String]) {
 async fn g19_a_waiting_receive_gets_the_next_message_when_any_other_node_dies() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     let queues: Vec<String> = (0..QUEUES).map(|n| format!("q{n}")).collect();
     for queue in &queues {
         load.must(0, Method::PUT, &format!("queues/{queue}"), json!({})).await;
@@ -118,7 +118,7 @@ async fn g19_a_waiting_receive_gets_the_next_message_when_any_other_node_dies() 
 async fn a_minority_refuses_in_time_and_serves_again_once_it_is_none() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     let (mut answers, mut gaps) = (Vec::new(), Vec::new());
     for at in 0..NODES {
         let others = [(at + 1) % NODES, (at + 2) % NODES];

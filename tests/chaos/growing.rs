@@ -52,7 +52,7 @@ async fn phase(load: &Load) -> String {
 
 async fn grow(growth: Growth) {
     let mut cluster = Cluster::of_one().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     for at in 0..NAMES {
         load.must(0, Method::PUT, &format!("queues/kept-{at}"), json!({})).await;
         load.must(0, Method::PUT, &format!("queues/gone-{at}"), json!({})).await;

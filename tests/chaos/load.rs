@@ -98,10 +98,14 @@ struct Taken {
 
 impl Load {
     /// Registers a user, logs in and makes the queues, each at another node.
-    pub async fn new(client: reqwest::Client, urls: Vec<String>) -> Arc<Self> {
-        let mut load = Self::without_session(client, urls);
+    pub async fn new(cluster: &crate::cluster::Cluster) -> Arc<Self> {
+        let mut load = Self::without_session(cluster.client(), cluster.urls());
         let who = json!({ "username": "alice", "password": PASSWORD });
-        assert_eq!(load.must(0, Method::POST, "users", who.clone()).await.0, 201);
+        // The token of the last node that has started is valid at the first.
+        let token = (0..3).rev().map(|at| cluster.folder(at).join("data/setup-token"));
+        let token = token.filter_map(|file| std::fs::read_to_string(file).ok()).next().unwrap();
+        let first = json!({ "username": "alice", "password": PASSWORD, "setup_token": token });
+        assert_eq!(load.must(0, Method::POST, "users", first).await.0, 201);
         let (status, session) = load.must(1, Method::POST, "sessions", who).await;
         assert_eq!(status, 201);
         load.token = session["token"].as_str().unwrap().to_owned();

@@ -79,7 +79,7 @@ fn judge(history: &[Line]) -> Findings {
 async fn g1_g3_g4_g5_g8_g16_g17_g19_three_processes_keep_their_promises_whatever_befalls_them() {
     let _turn = TURN.lock().await;
     let cluster = Cluster::born().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     let clients = load.begin(MIXED);
     keep_their_promises(cluster, load, clients).await;
 }
@@ -89,7 +89,7 @@ async fn g1_g3_g4_g5_g8_g16_g17_g19_three_processes_keep_their_promises_whatever
 async fn g16_a_cluster_that_has_grown_from_one_keeps_them_too() {
     let _turn = TURN.lock().await;
     let cluster = Cluster::of_one().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     let clients = load.begin(MIXED);
     grow(&cluster, &load).await;
     keep_their_promises(cluster, load, clients).await;
@@ -155,7 +155,7 @@ async fn r4_f14_g17_a_process_over_an_older_copy_of_its_folder_waits_to_be_repla
     let mut cluster = Cluster::born().await;
     let at = NODES - 1;
     cluster.says(at, 200).await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     let name = load.id_of(at).await;
     cluster.node(at).kill();
     let data = cluster.folder(at).join("data");

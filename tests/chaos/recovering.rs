@@ -27,7 +27,7 @@ async fn fence(load: &Load, at: usize) -> u64 {
 async fn g17_what_one_member_of_three_has_becomes_a_cluster_of_its_own() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     load.must(0, Method::PUT, "queues/kept", json!({})).await;
     let wish = json!({ "messages": [{ "body": "one" }, { "body": "two" }] });
     load.must(0, Method::POST, "queues/kept/messages?durability=all", wish).await;
@@ -113,7 +113,7 @@ async fn send(load: &Load, at: usize, body: &str, durability: &str) {
 async fn g17_what_goes_on_takes_in_what_only_other_copies_have() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     load.must(0, Method::PUT, "queues/kept", json!({})).await;
     send(&load, 0, "one", "all").await;
     let last = NODES - 1;
@@ -157,7 +157,7 @@ async fn g17_what_goes_on_takes_in_what_only_other_copies_have() {
 async fn r4_g17_three_older_copies_never_go_on_by_themselves_in_whatever_order_they_start() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     load.must(0, Method::PUT, "queues/kept", json!({})).await;
     let copy = |cluster: &Cluster, at| cluster.folder(at).join("copy");
     for at in 0..NODES {

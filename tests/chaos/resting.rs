@@ -43,7 +43,7 @@ async fn returns(load: &Load, at: usize, who: &str) -> bool {
 async fn f1_a_member_that_rested_brings_back_nothing_that_is_forgotten() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born().await;
-    let load = Load::new(cluster.client(), cluster.urls()).await;
+    let load = Load::new(&cluster).await;
     let (away, queue) = (NODES - 1, "queues/once");
     let name = load.id_of(away).await;
     load.must(0, Method::PUT, queue, json!({ "dedup_seconds": 1 })).await;

@@ -38,6 +38,11 @@ const COPY_MS: u64 = 4_000;
 /// After how many ms without a network fault each node knows how far the others have come.
 const HEARD_MS: u64 = 2_000;
 
+/// The secret of the cluster.
+pub fn secret() -> ClusterSecret {
+    ClusterSecret::parse(&"A".repeat(44)).unwrap()
+}
+
 /// The state of the process on a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Process {
@@ -154,7 +159,7 @@ impl Cluster {
             clock: machine.clock.clone(),
             rng: Arc::new(SimRng::new(self.seed ^ (at as u64) << 48 ^ life << 32)),
             spawn: Arc::new(SimSpawn(machine.tempo.clone())),
-            secret: ClusterSecret::parse(&"A".repeat(44)).unwrap(),
+            secret: secret(),
             admin_password: None,
             password_cost_log2: 1,
             metrics: Arc::new(String::new),

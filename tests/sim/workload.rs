@@ -1,6 +1,7 @@
 //! What clients do, over HTTP: few queues, few keys, much contention. All requests go into the history.
 
 use crate::clock::sim_now;
+use crate::cluster::secret;
 use crate::common::check::{Line, Op, Outcome};
 use crate::common::fault_disk::Xorshift;
 use crate::common::reply::{is_empty, outcomes};
@@ -17,6 +18,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
+use tertulia::config::Settings;
+use tertulia::security::Keys;
 
 pub const PASSWORD: &str = "correct horse battery";
 const QUEUES: [&str; 3] = ["jobs", "turns", ONCE];
@@ -150,10 +153,12 @@ impl Client {
     /// Registers, logs in and makes the queues, each repeated until it succeeds.
     async fn set_up(&mut self) {
         self.link.stay_at_first(true);
-        let who = json!({ "username": "alice", "password": PASSWORD });
+        let token = Keys::derive(&secret(), &Settings::default().cluster.name).setup_token();
+        let who = json!({ "username": "alice", "password": PASSWORD, "setup_token": *token });
+        // After an answer that was lost, the token is used up (403) or the name is taken (409).
         while !matches!(
             self.call(Method::POST, "/users", None, Some(who.clone()), 0).await,
-            Reply::Answer(201 | 409, _)
+            Reply::Answer(201 | 403 | 409, _)
         ) {
             self.pause(100).await;
         }

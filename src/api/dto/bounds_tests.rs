@@ -139,5 +139,5 @@ fn the_document_and_the_checks_agree_on_every_bound() {
 #[test]
 fn every_bounded_type_is_in_the_list() {
     // `SettlementRequest` has rules across items, tested beside `payload`.
-    assert_eq!(bounds().len(), 19);
+    assert_eq!(bounds().len(), 20);
 }

@@ -48,7 +48,10 @@ pub struct OutgoingMessage {
     #[serde(default, deserialize_with = "present")]
     pub content_type: Option<String>,
     /// Your own words about it: keys of `[A-Za-z0-9._-]{1,128}`, values of at most 1024 bytes.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(
+        default,
+        deserialize_with = "super::objects::present_texts::<_, { limits::ATTRIBUTES_MAX }>"
+    )]
     pub attributes: Option<BTreeMap<String, String>>,
     /// Words joined by `.`, by which filters of subscriptions choose.
     #[serde(default, deserialize_with = "present")]

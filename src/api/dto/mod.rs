@@ -41,6 +41,7 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
     vec![
         of::<users::Registration>(),
         of::<users::UserPatch>(),
+        of::<users::UserQuotas>(),
         of::<sessions::SessionRequest>(),
         of::<api_keys::ApiKeyRequest>(),
         of::<queues::QueueConfig>(),

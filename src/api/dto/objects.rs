@@ -4,6 +4,7 @@
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -68,6 +69,35 @@ pub fn present_list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: u
     deserializer: D,
 ) -> Result<Option<Vec<T>>, D::Error> {
     bounded::<D, T, MAX>(deserializer).map(Some)
+}
+
+/// For maps of texts that may be absent, but not null. Of a map that is too large one entry more than `MAX`
+/// is kept, as in [`objects`].
+///
+/// # Errors
+/// When it is no map of texts.
+pub fn present_texts<'de, D: Deserializer<'de>, const MAX: usize>(
+    deserializer: D,
+) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    struct Texts<const MAX: usize>;
+    impl<'de, const MAX: usize> Visitor<'de> for Texts<MAX> {
+        type Value = BTreeMap<String, String>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a map")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            let mut texts = BTreeMap::new();
+            while texts.len() <= MAX {
+                let Some((key, value)) = map.next_entry()? else { return Ok(texts) };
+                texts.insert(key, value);
+            }
+            while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
+            Ok(texts)
+        }
+    }
+    deserializer.deserialize_map(Texts::<MAX>).map(Some)
 }
 
 fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(

@@ -81,12 +81,16 @@ impl Validate for SubscriptionConfig {
 #[derive(Clone, Debug, Object, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubscriptionFilter {
-    /// Words joined by `.`: `*` stands for exactly one word, `#` for any number. Default: any
+    /// Up to 16 words joined by `.`: `*` stands for exactly one word, `#` for any number. Default: any
     /// routing key, or none.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub routing_key: Option<String>,
     /// Attributes that a message must have, with these values. Default: none.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "super::objects::present_texts::<_, { limits::ATTRIBUTES_MAX }>"
+    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub attributes: Option<BTreeMap<String, String>>,
 }
 

@@ -1,15 +1,19 @@
 //! Users.
 
+use super::objects::present_object;
 use super::scalars::{Secret, Time};
 use super::validate::{Bound, Faults, Rule, Validate, bound};
 use super::{page, present};
-use crate::broker::{self, Entry};
-use crate::protocol::record::User;
+use crate::base::limits::QUOTA_MAX;
+use crate::broker::{self, Entry, Quota, QuotaChange};
+use crate::protocol::record::{Quotas, User};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 
 /// Characters of a password.
 const PASSWORD: Rule = Rule::Text(8, 128);
+/// The value of a quota.
+const QUOTA: Rule = Rule::Number(0, QUOTA_MAX);
 
 /// What a user may be beside a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
@@ -28,6 +32,10 @@ pub struct Registration {
     pub username: String,
     /// 8 to 128 characters, and not the name.
     pub password: Secret,
+    /// For the first administrator: the text of the file `setup-token` in the data folder of any node.
+    /// Not needed on the machine of a node that listens on a loopback address.
+    #[serde(default, deserialize_with = "present")]
+    pub setup_token: Option<Secret>,
 }
 
 impl Validate for Registration {
@@ -40,7 +48,7 @@ impl Validate for Registration {
 }
 
 /// Changes to a user: what is absent stays. Yourself: the password only, with `current_password`.
-/// A new password, or `disabled`, ends the user's other sessions.
+/// A new password, or `disabled`, ends the user's other sessions; a new password also the API keys.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UserPatch {
@@ -56,6 +64,80 @@ pub struct UserPatch {
     /// Whether no credential of the user is accepted (administrators only).
     #[serde(default, deserialize_with = "present")]
     pub disabled: Option<bool>,
+    /// With a new password: the user's API keys stay valid. Default: false.
+    #[serde(default, deserialize_with = "present")]
+    pub keep_api_keys: Option<bool>,
+    /// New quotas (administrators only). An absent one stays, and 0 removes one.
+    #[serde(default, deserialize_with = "present_object")]
+    pub quotas: Option<UserQuotas>,
+}
+
+/// Limits that an administrator has set for a user. Beyond one, requests are answered 429, with the quota's
+/// name in `errors`.
+#[derive(Debug, Object, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UserQuotas {
+    /// Messages in all queues and topics that the user owns, whoever has sent them.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub messages: Option<i64>,
+    /// Bytes of these messages.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<i64>,
+    /// Queues and topics that the user owns.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub queues: Option<i64>,
+    /// Requests and WebSocket frames in a second, at each node.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub requests_per_second: Option<i64>,
+}
+
+impl UserQuotas {
+    /// In the order of [`Quota::ALL`].
+    fn values(&self) -> [Option<i64>; 4] {
+        [self.messages, self.bytes, self.queues, self.requests_per_second]
+    }
+
+    fn of(quotas: &Quotas) -> Self {
+        let [messages, bytes, queues, requests_per_second] =
+            Quota::ALL.map(|quota| quota.of(quotas).map(whole));
+        Self { messages, bytes, queues, requests_per_second }
+    }
+}
+
+impl Validate for UserQuotas {
+    const BOUNDS: &'static [Bound] = &[
+        bound("messages", QUOTA),
+        bound("bytes", QUOTA),
+        bound("queues", QUOTA),
+        bound("requests_per_second", QUOTA),
+    ];
+
+    fn validate(&self, faults: &mut Faults) {
+        for (quota, value) in Quota::ALL.into_iter().zip(self.values()) {
+            faults.number::<Self>(quota.name(), value);
+        }
+    }
+}
+
+/// What the queues and topics of a user hold. The count may be a second old.
+#[derive(Debug, Object, Serialize)]
+pub struct UserUsage {
+    /// Messages, dead letters included.
+    pub messages: i64,
+    /// Bytes of these messages, as they are kept.
+    pub bytes: i64,
+    /// Queues and topics.
+    pub queues: i64,
+}
+
+impl From<broker::Usage> for UserUsage {
+    fn from(broker::Usage { messages, bytes, queues }: broker::Usage) -> Self {
+        Self { messages: whole(messages), bytes: whole(bytes), queues: whole(queues) }
+    }
+}
+
+fn whole(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 impl Validate for UserPatch {
@@ -70,6 +152,7 @@ impl Validate for UserPatch {
         faults.text::<Self>("password", self.password.as_ref().map(Secret::as_str));
         faults.text::<Self>("current_password", self.current_password.as_ref().map(Secret::as_str));
         faults.items::<Self>("roles", self.roles.as_ref().map_or(0, Vec::len));
+        faults.inside("quotas", self.quotas.as_ref());
     }
 }
 
@@ -81,6 +164,10 @@ impl From<UserPatch> for broker::UserPatch {
             current_password: patch.current_password.map(text),
             admin: patch.roles.map(|roles| roles.contains(&Role::Admin)),
             disabled: patch.disabled,
+            keeps_api_keys: patch.keep_api_keys.unwrap_or(false),
+            quotas: patch
+                .quotas
+                .map(|it| QuotaChange(it.values().map(|it| it.map(i64::unsigned_abs)))),
         }
     }
 }
@@ -94,6 +181,12 @@ pub struct UserView {
     pub roles: Vec<Role>,
     /// Whether no credential of the user is accepted.
     pub disabled: bool,
+    /// The user's quotas; absent: there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<UserQuotas>,
+    /// What the user holds. Only from `get_user`, and from `get_current_user` if there are quotas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage: Option<UserUsage>,
     /// When the user was registered.
     pub created_at: Time,
     /// When the user was last changed.
@@ -109,6 +202,8 @@ impl From<Entry<User>> for UserView {
             username: entry.name,
             roles: if user.admin { vec![Role::Admin] } else { Vec::new() },
             disabled: user.disabled,
+            quotas: (user.quotas != Quotas::default()).then(|| UserQuotas::of(&user.quotas)),
+            usage: None,
             created_at: Time(user.created_ms),
             updated_at: Time(user.updated_ms),
             etag: broker::etag(&entry.record),

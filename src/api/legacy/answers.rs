@@ -109,8 +109,12 @@ impl From<Problem> for Refused {
             ("validation", Some(field)) => unfit(&field.field, &field.code),
             (code, _) => sentence(code),
         };
+        let message = match field.and_then(|it| it.field.strip_prefix("quotas.")) {
+            Some(quota) => format!("Se alcanzó la cuota {quota}: vuelva más tarde."),
+            None => message.to_owned(),
+        };
         let status = if status == 422 { 400 } else { status };
-        Self { status, message: message.to_owned(), retry_after: problem.retry_after_seconds }
+        Self { status, message, retry_after: problem.retry_after_seconds }
     }
 }
 

@@ -16,7 +16,7 @@ use `/v1` (see `/docs/`), which can do more.\n\nParameters go into the query str
 takes them as a form or as JSON, which keeps passwords out of URLs. Every answer has a `message`, \
 a sentence in Spanish; with `Accept: text/plain` it is the bare text. Any request may go to any \
 node.\n\nThe session is the `token` of `registerUser` or `loginUser`: send it as Bearer, or as the \
-cookie `tertulia_session` that they set; a name and password by HTTP Basic work too. 401 means \
+cookie `__Host-tertulia_session` that they set; a name and password by HTTP Basic work too. 401 means \
 that there is no live session, and comes before everything else.";
 
 static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
@@ -192,7 +192,7 @@ fn schemes() -> Value {
         "basic": { "type": "http", "scheme": "basic", "description": "Name and password." },
         "bearer": { "type": "http", "scheme": "bearer",
             "description": "The token of `registerUser` or `loginUser`." },
-        "cookie": { "type": "apiKey", "in": "cookie", "name": "tertulia_session",
+        "cookie": { "type": "apiKey", "in": "cookie", "name": "__Host-tertulia_session",
             "description": "The same token as a cookie, which a login sets." },
     }))
 }

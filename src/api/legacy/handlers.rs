@@ -27,7 +27,7 @@ const PAGE: i32 = 500;
 /// # Errors
 /// [`Refused`], which is an answer too.
 pub async fn answer(
-    row: &Row,
+    row: &'static Row,
     request: &Request,
     body: &mut RequestBody,
     here: &Here,

@@ -14,10 +14,11 @@ mod session;
 mod table;
 
 pub use document::{json, yaml};
+pub use parameters::{read_form, read_json};
 pub use table::{ROWS, Row, row};
 
 pub(super) use answers::speak;
-pub(super) use session::{caller, has_credentials};
+pub(super) use session::authenticate_cookie;
 
 use super::context::Here;
 use poem::endpoint::make;

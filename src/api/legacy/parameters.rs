@@ -4,13 +4,16 @@
 use super::answers::Refused;
 use super::table::{Parameter, Row};
 use crate::api::context::Here;
+use crate::base::limits::PARAMETERS_MAX;
 use poem::http::Method;
 use poem::http::header::CONTENT_TYPE;
-use poem::web::Form;
-use poem::{FromRequest as _, Request, RequestBody};
-use serde_json::Value;
+use poem::{Request, RequestBody};
+use serde::de::{self, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
+
+/// Names with their values, in the order in which they were given.
+type Pairs = Vec<(String, String)>;
 
 /// What a request says, by the parameter's name.
 pub struct Given(BTreeMap<&'static str, Zeroizing<String>>);
@@ -32,7 +35,7 @@ impl Given {
 /// # Errors
 /// 400 for one that is missing, given twice with two meanings, or in a body that cannot be read.
 pub async fn read(
-    row: &Row,
+    row: &'static Row,
     request: &Request,
     body: &mut RequestBody,
     here: &Here,
@@ -59,33 +62,67 @@ pub async fn read(
 }
 
 async fn from_body(
-    row: &Row,
+    row: &'static Row,
     request: &Request,
     body: &mut RequestBody,
     here: &Here,
-) -> Result<Vec<(String, String)>, Refused> {
+) -> Result<Pairs, Refused> {
     let unreadable = || Refused::new(400, "No se puede leer el cuerpo de la petición.");
     let content_type = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let essence = content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
-    if essence.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
-        let form = Form::<Vec<(String, String)>>::from_request(request, body);
-        return Ok(Box::pin(form).await.map_err(|_| unreadable())?.0);
-    }
     let bytes = body.take().map_err(|_| unreadable())?.into_bytes_limit(here.app.max_body_bytes);
     let bytes = Box::pin(bytes).await.map_err(|error| Refused::of_error(&error.into()))?;
     if bytes.is_empty() {
         return Ok(Vec::new());
     }
+    if essence.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
+        let pairs = here.app.parsers.run(bytes.len(), move || read_form(&bytes)).await;
+        return pairs.ok_or_else(unreadable);
+    }
     if !essence.eq_ignore_ascii_case("application/json") {
         return Err(Refused::new(415, "El cuerpo tiene que ser un formulario o JSON."));
     }
     let unfit = || Refused::new(400, "El cuerpo tiene que ser un objeto JSON de textos.");
-    let fields = serde_json::from_slice::<BTreeMap<String, Value>>(&bytes).map_err(|_| unfit())?;
-    let known = |name: &str| row.parameters.iter().any(|known| known.name == name);
-    let known = fields.into_iter().filter(|(name, _)| known(name));
-    let text = |(name, value)| match value {
-        Value::String(text) => Ok((name, text)),
-        _ => Err(unfit()),
-    };
-    known.map(text).collect()
+    here.app.parsers.run(bytes.len(), move || read_json(row, &bytes)).await.ok_or_else(unfit)
+}
+
+/// The fields of a form; `None`: it has more than [`PARAMETERS_MAX`].
+#[must_use]
+pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
+    let pairs: Pairs =
+        form_urlencoded::parse(bytes).into_owned().take(PARAMETERS_MAX + 1).collect();
+    (pairs.len() <= PARAMETERS_MAX).then_some(pairs)
+}
+
+/// The fields of a JSON object that are parameters of a row. Other fields are skipped without being held.
+/// `None`: it is no object, a parameter is no text, or there are more than [`PARAMETERS_MAX`].
+#[must_use]
+pub fn read_json(row: &Row, bytes: &[u8]) -> Option<Pairs> {
+    let mut reader = serde_json::Deserializer::from_slice(bytes);
+    let pairs = reader.deserialize_map(Fields(row)).ok()?;
+    reader.end().ok().map(|()| pairs)
+}
+
+struct Fields<'a>(&'a Row);
+
+impl<'de> Visitor<'de> for Fields<'_> {
+    type Value = Pairs;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Pairs, A::Error> {
+        let mut pairs = Vec::new();
+        while let Some(name) = map.next_key::<String>()? {
+            if !self.0.parameters.iter().any(|known| known.name == name) {
+                map.next_value::<IgnoredAny>()?;
+            } else if pairs.len() < PARAMETERS_MAX {
+                pairs.push((name, map.next_value()?));
+            } else {
+                return Err(de::Error::invalid_length(pairs.len(), &self));
+            }
+        }
+        Ok(pairs)
+    }
 }

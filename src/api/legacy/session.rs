@@ -2,16 +2,17 @@
 //! these routes read the cookie.
 
 use super::answers::Refused;
-use crate::api::auth;
 use crate::api::context::Here;
+use crate::api::problem::Problem;
+use crate::api::{auth, site};
 use crate::base::limits;
 use crate::broker::Caller;
 use poem::Request;
-use poem::http::header::{AUTHORIZATION, COOKIE, HeaderValue};
+use poem::http::header::{COOKIE, HeaderValue};
 use zeroize::Zeroizing;
 
-/// The cookie's name.
-const NAME: &str = "tertulia_session";
+/// The cookie's name. With this prefix, browsers let no other host set it.
+const NAME: &str = "__Host-tertulia_session";
 
 /// The header that sets the cookie; an empty token takes it away.
 ///
@@ -27,17 +28,30 @@ pub fn set_cookie(token: &str) -> HeaderValue {
     value
 }
 
-/// The token in the request's cookie.
+/// The token in the request's cookie. Browsers also send it for pages at other ports of the host: those have
+/// to bring credentials of their own.
 fn cookie(request: &Request) -> Option<Zeroizing<String>> {
+    if site::is_cross_origin(request) {
+        return None;
+    }
     let headers = request.headers().get_all(COOKIE).iter();
     let pairs = headers.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(';'));
     let mut values = pairs.filter_map(|pair| pair.trim().strip_prefix(NAME)?.strip_prefix('='));
     values.next().filter(|value| !value.is_empty()).map(|value| Zeroizing::new(value.to_owned()))
 }
 
-/// Whether a request has any credentials.
-pub fn has_credentials(request: &Request) -> bool {
-    request.headers().contains_key(AUTHORIZATION) || cookie(request).is_some()
+/// The caller by the request's cookie; `None`: it has none.
+///
+/// # Errors
+/// 401 for a session that has ended.
+pub async fn authenticate_cookie(
+    request: &Request,
+    here: &Here,
+) -> Result<Option<Caller>, Problem> {
+    let Some(token) = cookie(request) else { return Ok(None) };
+    let caller = here.app.broker.access.authenticate_bearer(&token, here.origin()).await?;
+    let _ = here.user.set(caller.name.to_string());
+    Ok(Some(caller))
 }
 
 /// The caller; `None` when the request has no credentials.
@@ -48,15 +62,7 @@ pub fn has_credentials(request: &Request) -> bool {
 pub async fn caller(request: &Request, here: &Here) -> Result<Option<Caller>, Refused> {
     let caller = match auth::identify(request, here).await? {
         Some(caller) => Some(caller),
-        None => match cookie(request) {
-            Some(token) => {
-                let caller =
-                    here.app.broker.access.authenticate_bearer(&token, here.origin()).await?;
-                let _ = here.user.set(caller.name.to_string());
-                Some(caller)
-            }
-            None => None,
-        },
+        None => authenticate_cookie(request, here).await?,
     };
     if caller.as_ref().is_some_and(|caller| caller.scopes().is_some()) {
         return Err(Refused::new(403, "Una clave limitada no vale para estas rutas."));

@@ -124,7 +124,7 @@ pub static ROWS: &[Row] = &[
         success: (201, Schema::Session),
         refused: &[MISSING, (403, "Registration is closed."), (409, "The name is taken.")],
         summary: "Register and log in",
-        about: "Answers a session token, which is also set as the cookie `tertulia_session`.",
+        about: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
     Row {
         name: "loginUser",
@@ -135,7 +135,7 @@ pub static ROWS: &[Row] = &[
         success: (200, Schema::Session),
         refused: &[MISSING, (401, "The name or the password is wrong.")],
         summary: "Log in",
-        about: "Answers a session token, which is also set as the cookie `tertulia_session`.",
+        about: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
     Row {
         name: "logoutUser",

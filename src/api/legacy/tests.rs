@@ -29,8 +29,10 @@ impl Client {
             rng: Arc::new(SystemRng),
             clock: Arc::new(SystemClock),
             max_body_bytes: limits::BODY_BYTES_MAX,
+            metrics_access: crate::config::MetricsAccess::Local,
             cors_origins: Vec::new(),
             trusted_proxies: Vec::new(),
+            spawn: Arc::new(crate::base::seams::SystemSpawn),
         };
         Self { api: Arc::new(whole(api)), credentials: None }
     }

@@ -9,6 +9,7 @@ use crate::api::params::{
 };
 use crate::api::problem::Problem;
 use crate::base::limits;
+use crate::base::memory::charged;
 use crate::broker::messages::consumers::ConsumerTerms;
 use crate::broker::{Consumer, End, Farewell, SourceName, Window};
 use bytes::Bytes;
@@ -75,7 +76,7 @@ async fn open(
     };
     let broker = &auth.app.broker;
     let consumer = broker.messages.consume(auth.caller.clone(), terms).await?;
-    let place = auth.app.places.take("event_stream")?;
+    let place = auth.app.places.take(auth.caller.user, "event_stream")?;
     let feed = Feed { consumer, at: At::Beginning, _place: place };
     Ok(EventStream(Body::from_bytes_stream(events(feed))))
 }
@@ -96,6 +97,7 @@ enum At {
 /// The stream's text, piece by piece. Dropped with the connection, its messages count as failed.
 fn events(feed: Feed) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::unfold(feed, |mut feed| async move {
+        let mut memory = None;
         let text = match feed.at {
             // Something at once, so that the client sees the header's end through any proxy.
             At::Beginning => {
@@ -106,7 +108,10 @@ fn events(feed: Feed) -> impl Stream<Item = io::Result<Bytes>> + Send {
                 let period = limits::STREAM_COMMENT_PERIOD;
                 match tokio::time::timeout(period, feed.consumer.next()).await {
                     Err(_) => ":\n\n".to_owned(),
-                    Ok(Ok(message)) => message_event(&message.into()),
+                    Ok(Ok(mut message)) => {
+                        memory = message.memory.take();
+                        message_event(&message.into())
+                    }
                     Ok(Err(end)) => {
                         feed.at = At::Closing;
                         closing_event(end)
@@ -118,7 +123,7 @@ fn events(feed: Feed) -> impl Stream<Item = io::Result<Bytes>> + Send {
                 return None;
             }
         };
-        Some((Ok(Bytes::from(text)), feed))
+        Some((Ok(charged(Bytes::from(text), memory)), feed))
     })
 }
 

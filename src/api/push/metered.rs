@@ -1,33 +1,46 @@
-//! A WebSocket's bytes, counted against the memory of request bodies while they are read.
+//! A WebSocket's bytes, charged to its client's account while they are read.
 
 use crate::base::limits;
-use crate::httpd::body::{BodyMemory, Reservation};
-use futures_util::StreamExt as _;
+use crate::base::memory::{Account, MemoryFull, Reservation};
+use bytes::Bytes;
+use futures_util::{SinkExt as _, StreamExt as _};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{self, Message};
 
 /// Bytes of a client's ping or pong before its payload: the header and the mask (RFC 6455, section 5.2).
 const CONTROL_HEADER_BYTES: usize = 6;
 
-/// The connection's bytes: what it has read of a message counts as the memory of bodies.
+/// Bytes that a socket of a known caller reads at once.
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// The connection's bytes, and the memory that they take.
 pub(super) struct Metered<S> {
     inner: S,
-    memory: BodyMemory,
-    held: Reservation,
+    account: Account,
+    /// The connection and its read buffer, which stays as large as the largest frame was.
+    buffer: Reservation,
+    /// Bytes that were read of the current message.
     bytes: usize,
     /// If not, each read yields a single byte.
     reads_ahead: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
-    /// Nothing is read yet.
-    pub(super) fn new(inner: S, memory: BodyMemory) -> Self {
-        Self { inner, held: memory.hold(), memory, bytes: 0, reads_ahead: true }
+    /// Nothing is read yet. `held`: what the connection itself is charged to the account.
+    pub(super) fn new(inner: S, account: Account, held: Reservation) -> Self {
+        Self { inner, account, buffer: held, bytes: 0, reads_ahead: true }
+    }
+
+    /// The stream, for a socket that is charged to another account.
+    pub(super) fn into_inner(self) -> S {
+        self.inner
     }
 
     /// A socket for the `hello` of a client without credentials: it takes small messages only. The limit of a
@@ -39,7 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
 
     /// A socket for a known caller, with messages of up to `max` bytes.
     pub(super) async fn authenticated(self, max: usize) -> WebSocketStream<Self> {
-        Self { reads_ahead: true, ..self }.socket(max, 16 << 10).await
+        Self { reads_ahead: true, ..self }.socket(max, BUFFER_BYTES).await
     }
 
     async fn socket(self, max: usize, buffer_bytes: usize) -> WebSocketStream<Self> {
@@ -56,17 +69,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Metered<S> {
         self.bytes > 0
     }
 
-    /// Takes a message that was read out of the count, and returns its memory.
-    fn count_out(&mut self, message: &Message) -> Reservation {
+    /// Takes a message that was read out of the count, and charges what is parsed from it.
+    fn count_out(&mut self, message: &Message) -> Result<Reservation, MemoryFull> {
         if let Message::Ping(payload) | Message::Pong(payload) = message {
             // It may have come between the fragments of another message, which stay in memory.
             self.bytes = self.bytes.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
-            self.held.shrink_to(self.bytes);
-            return self.memory.hold();
+            return Ok(self.account.empty());
         }
         self.bytes = 0;
-        std::mem::replace(&mut self.held, self.memory.hold())
+        self.account.reserve(limits::ANSWER_BYTES + message.len())
     }
+}
+
+/// Charges a connection to an account.
+///
+/// # Errors
+/// [`MemoryFull`].
+pub(super) fn reserve(account: &Account) -> Result<Reservation, MemoryFull> {
+    account.reserve(limits::REQUEST_BYTES + BUFFER_BYTES)
+}
+
+/// Writes a text, a long one in fragments: the write buffer stays as large as the largest frame was.
+pub(super) async fn write<S: AsyncRead + AsyncWrite + Unpin>(
+    socket: &mut WebSocketStream<Metered<S>>,
+    message: Message,
+) -> Result<(), tungstenite::Error> {
+    if message.len() <= limits::ANSWER_SLICE_BYTES {
+        return socket.send(message).await;
+    }
+    let (mut rest, mut data): (Bytes, _) = (message.into_data(), Data::Text);
+    while !rest.is_empty() {
+        let slice = rest.split_to(rest.len().min(limits::ANSWER_SLICE_BYTES));
+        socket
+            .send(Message::Frame(Frame::message(slice, OpCode::Data(data), rest.is_empty())))
+            .await?;
+        data = Data::Continue;
+    }
+    Ok(())
 }
 
 /// A message with the memory that it takes; `None`: the connection has ended.
@@ -77,9 +116,9 @@ pub(super) async fn next<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut WebSocketStream<Metered<S>>,
 ) -> Incoming {
     let read = socket.next().await?;
-    Some(read.map(|message| {
-        let held = socket.get_mut().count_out(&message);
-        (message, held)
+    Some(read.and_then(|message| {
+        let held = socket.get_mut().count_out(&message).map_err(io::Error::other)?;
+        Ok((message, held))
     }))
 }
 
@@ -93,8 +132,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
         let most = if self.reads_ahead { u64::MAX } else { 1 };
         let poll = Pin::new(&mut (&mut self.inner).take(most)).poll_read(cx, out);
         self.bytes += out.filled().len() - before;
-        let bytes = self.bytes;
-        match self.held.grow_to(bytes) {
+        let bytes = limits::REQUEST_BYTES + self.bytes;
+        match self.buffer.grow_to(bytes) {
             Ok(()) => poll,
             Err(full) => Poll::Ready(Err(io::Error::other(full))),
         }
@@ -123,18 +162,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use futures_util::SinkExt as _;
+    use crate::base::memory::Memory;
     use tokio::io::{DuplexStream, duplex};
-    use tungstenite::protocol::frame::Frame;
-    use tungstenite::protocol::frame::coding::{Data, OpCode};
 
     const MAX: usize = 1 << 20;
 
-    /// A client, the node's end of its connection, and the node's memory of `MAX` bytes.
-    async fn connected() -> (WebSocketStream<DuplexStream>, Metered<DuplexStream>, BodyMemory) {
-        let ((near, far), memory) = (duplex(MAX), BodyMemory::of_kib(MAX >> 10));
+    /// A client, the node's end of its connection, and the node's memory.
+    async fn connected() -> (WebSocketStream<DuplexStream>, Metered<DuplexStream>, Memory) {
+        let ((near, far), memory) = (duplex(MAX), Memory::default());
         let client = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
-        (client, Metered::new(far, memory.clone()), memory)
+        let account = memory.of_stranger([192, 0, 2, 1].into());
+        let held = reserve(&account).unwrap();
+        (client, Metered::new(far, account, held), memory)
     }
 
     fn large() -> Message {
@@ -173,9 +212,20 @@ mod tests {
             }
             client.send(Message::Ping("ping".into())).await.unwrap();
             assert!(next(&mut socket).await.unwrap().unwrap().0.is_ping());
-            assert_eq!(memory.hold().grow_to(MAX / 4 * 3).is_ok(), is_final);
+            let quarters = if is_final { 2 } else { 1 };
+            assert_eq!(memory.taken() / (MAX / 4), quarters, "the buffer stays charged");
             assert_eq!(socket.get_ref().is_mid_message(), !is_final);
         }
-        assert_eq!(memory.hold().grow_to(MAX), Ok(()));
+        drop(socket);
+        assert_eq!(memory.taken(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_long_text_that_is_written_in_fragments_arrives_whole() {
+        let (mut client, stream, _) = connected().await;
+        // Fragments end in the midst of these characters.
+        let text = Message::text("€".repeat(limits::ANSWER_SLICE_BYTES));
+        write(&mut stream.authenticated(MAX).await, text.clone()).await.unwrap();
+        assert!(client.next().await.unwrap().unwrap() == text);
     }
 }

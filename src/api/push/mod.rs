@@ -4,39 +4,39 @@
 pub mod event_stream;
 mod frames;
 mod groups;
+mod handshake;
 mod metered;
 mod operations;
 pub mod websocket;
 
 use super::problem::Problem;
+use crate::base::ids::UserId;
 use crate::base::limits;
+use crate::base::shares::{Share, Shares};
 use crate::broker::refusal::Refusal;
-use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The node's places for open streams and connections: they hold no slot of those for requests.
-pub struct Places(Arc<Semaphore>);
+pub struct Places(Shares<UserId>);
 
 impl Default for Places {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(limits::PUSH_CONNECTIONS_MAX)))
+        Self(Shares::new(limits::PUSH_CONNECTIONS_MAX))
     }
 }
 
 /// A place for an open stream or connection, until it is dropped.
 pub(super) struct Place {
     kind: &'static str,
-    _permit: OwnedSemaphorePermit,
+    _share: Share<UserId>,
 }
 
 impl Places {
-    /// Takes a place.
-    fn take(&self, kind: &'static str) -> Result<Place, Problem> {
-        let full =
-            |_| Refusal::Overloaded { why: "too many event streams and WebSockets are open" };
-        let permit = self.0.clone().try_acquire_owned().map_err(full)?;
+    /// Takes a place for a user.
+    fn take(&self, user: UserId, kind: &'static str) -> Result<Place, Problem> {
+        let why = "you have your share of the event streams and WebSockets that may be open";
+        let share = self.0.take(user).ok_or(Refusal::Overloaded { why })?;
         metrics::gauge!("tertulia_push_connections", "kind" => kind).increment(1.0);
-        Ok(Place { kind, _permit: permit })
+        Ok(Place { kind, _share: share })
     }
 }
 

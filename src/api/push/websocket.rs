@@ -1,30 +1,27 @@
 //! The permanent connection: a WebSocket with the subprotocol `tertulia.v1`.
-//!
-//! A web page of anywhere can open one, so an `Origin` must be this node's own or one that the
-//! settings list, although a page has no credentials of ours unless its script was given them.
 
 use super::Place;
 use super::frames::{self, Named, Op, Outcome, Reference};
 use super::groups::Groups;
+use super::handshake::{PROTOCOL, check, not_a_websocket};
 use super::metered::{self, Incoming, Metered};
 use super::operations::perform;
 use crate::api::auth::identify;
-use crate::api::codes;
 use crate::api::context::Here;
 use crate::api::problem::{Problem, from_error};
 use crate::base::limits;
+use crate::base::memory::{Account, MemoryFull, Reservation};
 use crate::broker::Caller;
 use crate::broker::messages::consumers::{ConsumerTerms, Handle};
 use crate::broker::refusal::Refusal;
 use crate::broker::{Consumer, End, Farewell, ReceivedMessage, Window};
-use crate::httpd::body::{BodiesFull, BodyMemory, Reservation};
 use crate::httpd::in_flight::{InFlight, TooManyRequests, Working};
 use crate::httpd::upgraded::Upgrades;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{SinkExt as _, StreamExt as _};
-use poem::http::header::{CONNECTION, HOST, ORIGIN, UPGRADE};
-use poem::http::{HeaderMap, StatusCode};
+use poem::http::StatusCode;
+use poem::http::header::{CONNECTION, UPGRADE};
 use poem::{OnUpgrade, Request, Response, Upgraded};
 use std::collections::BTreeMap;
 use tokio::io::AsyncWriteExt as _;
@@ -33,27 +30,30 @@ use tokio::time::{Instant, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
-use tokio_tungstenite::tungstenite::{self, Message};
-
-/// The subprotocol.
-const PROTOCOL: &str = "tertulia.v1";
+use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
 
 /// Answers `GET /v1/connect`.
 pub async fn connect(request: Request) -> poem::Result<Response> {
     let here = Here::of(&request);
-    let key = check(&request, &here)?;
+    let key = check(&request)?;
     // Each operation checks by itself whether the scopes of an API key allow it.
     let caller = identify(&request, &here).await?;
-    let place = here.app.places.take("websocket")?;
-    let parts =
-        (request.data::<Upgrades>(), request.data::<BodyMemory>(), request.data::<InFlight>());
-    let (Some(upgrades), Some(memory), Some(slot)) = parts else {
+    let client = match caller {
+        Some(caller) => Client::Known(Admitted::of(caller, &here)?),
+        None => {
+            let account = here.app.broker.memory.of_stranger(here.address);
+            let held =
+                metered::reserve(&account).map_err(|full| Problem::from(Refusal::from(full)))?;
+            Client::Stranger(account, held)
+        }
+    };
+    let (Some(upgrades), Some(slot)) = (request.data::<Upgrades>(), request.data::<InFlight>())
+    else {
         return Err(not_a_websocket("header.Upgrade").into());
     };
     let upgrade = request.take_upgrade().map_err(|_| not_a_websocket("header.Upgrade"))?;
-    let open = Opening { here, upgrade, memory: memory.clone(), slot: slot.clone(), place };
-    let tasks = upgrades.clone();
-    upgrades.serve(async move { open.serve(caller, tasks).await });
+    let open = Opening { here, upgrade, slot: slot.clone() };
+    upgrades.serve(open.serve(client, upgrades.clone()));
     Ok(Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(CONNECTION, "upgrade")
@@ -63,66 +63,51 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
         .finish())
 }
 
-fn not_a_websocket(field: &str) -> Problem {
-    Problem::invalid(field, "this is a WebSocket of version 13 over HTTP/1.1", "required")
+/// A caller, with the place and the memory for its connection.
+struct Admitted {
+    caller: Caller,
+    place: Place,
+    account: Account,
+    held: Reservation,
 }
 
-/// Whether a header lists a word.
-fn lists(headers: &HeaderMap, name: &str, word: &str) -> bool {
-    let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-    texts.flat_map(|text| text.split(',')).any(|it| it.trim().eq_ignore_ascii_case(word))
+impl Admitted {
+    fn of(caller: Caller, here: &Here) -> Result<Self, Problem> {
+        let place = here.app.places.take(caller.user, "websocket")?;
+        let account = here.app.broker.memory.of_user(caller.user, here.address);
+        let held = metered::reserve(&account).map_err(Refusal::from)?;
+        Ok(Self { caller, place, account, held })
+    }
 }
 
-/// Checks the handshake, and answers its key.
-fn check(request: &Request, here: &Here) -> Result<String, Problem> {
-    let headers = request.headers();
-    for (name, word) in
-        [("upgrade", "websocket"), ("connection", "upgrade"), ("sec-websocket-version", "13")]
-    {
-        if !lists(headers, name, word) {
-            return Err(not_a_websocket(&format!("header.{name}")));
-        }
-    }
-    if !lists(headers, "sec-websocket-protocol", PROTOCOL) {
-        let message = format!("the subprotocol is {PROTOCOL}");
-        return Err(Problem::invalid("header.sec-websocket-protocol", message, "required"));
-    }
-    if let Some(origin) = headers.get(ORIGIN) {
-        let origin = origin.to_str().unwrap_or_default();
-        let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-        let own = origin.split_once("://").map(|(_, host)| host);
-        if (own.is_none() || own != host) && !here.app.cors_origins.iter().any(|it| it == origin) {
-            let detail = "web pages of this origin may not connect; see http.cors_origins";
-            return Err(Problem::new(codes::FORBIDDEN, detail));
-        }
-    }
-    let key = headers.get("sec-websocket-key").and_then(|key| key.to_str().ok());
-    key.map(str::to_owned).ok_or_else(|| not_a_websocket("header.sec-websocket-key"))
+/// The client of a new connection.
+enum Client {
+    Known(Admitted),
+    /// It has to show its credentials in its first frame.
+    Stranger(Account, Reservation),
 }
 
 /// A connection that is being upgraded.
 struct Opening {
     here: Here,
     upgrade: OnUpgrade,
-    memory: BodyMemory,
     slot: InFlight,
-    place: Place,
 }
 
 impl Opening {
-    async fn serve(self, caller: Option<Caller>, tasks: Upgrades) {
+    async fn serve(self, client: Client, tasks: Upgrades) {
         let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIME, self.upgrade).await else { return };
-        let stream = Metered::new(stream, self.memory);
-        let (caller, stream) = match caller {
-            Some(caller) => (caller, stream),
-            None => {
-                let mut socket = stream.anonymous().await;
+        let (Admitted { caller, place, account, held }, stream) = match client {
+            Client::Known(admitted) => (admitted, stream),
+            Client::Stranger(account, held) => {
+                let mut socket = Metered::new(stream, account, held).anonymous().await;
                 match hello(&mut socket, &self.here).await {
-                    Ok(caller) => (caller, socket.into_inner()),
+                    Ok(admitted) => (admitted, socket.into_inner().into_inner()),
                     Err(leaving) => return close(&mut socket, leaving).await,
                 }
             }
         };
+        let stream = Metered::new(stream, account, held);
         let socket = stream.authenticated(self.here.app.max_body_bytes).await;
         let connection = Connection {
             here: self.here,
@@ -137,7 +122,7 @@ impl Opening {
             operations: FuturesUnordered::new(),
             groups: Groups::default(),
             heard: Instant::now(),
-            _place: self.place,
+            _place: place,
         };
         connection.run().await;
     }
@@ -163,7 +148,7 @@ enum Leaving {
 }
 
 /// The first frame of a client without credentials.
-async fn hello(socket: &mut Socket, here: &Here) -> Result<Caller, Leaving> {
+async fn hello(socket: &mut Socket, here: &Here) -> Result<Admitted, Leaving> {
     let broker = &here.app.broker;
     let first = async {
         loop {
@@ -190,11 +175,13 @@ async fn hello(socket: &mut Socket, here: &Here) -> Result<Caller, Leaving> {
         Ok(_) => Err(crate::api::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
-    let outcome = caller.as_ref().map(|_| Outcome::Done).map_err(|p| signed(p.clone(), here));
+    let leaving = if caller.is_ok() { Leaving::Full } else { Leaving::Unauthenticated };
+    let admitted = caller.and_then(|caller| Admitted::of(caller, here));
+    let outcome = admitted.as_ref().map(|_| Outcome::Done).map_err(|p| signed(p.clone(), here));
     let answer = frames::answer(reference.as_ref(), &outcome);
-    let sent = socket.send(Message::text(answer)).await;
-    sent.map_err(|_| Leaving::Broken)?;
-    caller.map_err(|_| Leaving::Unauthenticated)
+    let sent = timeout(limits::HELLO_TIME, socket.send(Message::text(answer))).await;
+    sent.map_err(|_| Leaving::Silent)?.map_err(|_| Leaving::Broken)?;
+    admitted.map_err(|_| leaving)
 }
 
 fn signed(mut problem: Problem, here: &Here) -> Problem {
@@ -208,7 +195,7 @@ fn why(error: &tungstenite::Error) -> Leaving {
     match error {
         tungstenite::Error::Capacity(_) => Leaving::TooLarge,
         tungstenite::Error::Utf8(_) => Leaving::NotText,
-        tungstenite::Error::Io(e) if e.get_ref().is_some_and(|e| e.is::<BodiesFull>()) => {
+        tungstenite::Error::Io(e) if e.get_ref().is_some_and(|e| e.is::<MemoryFull>()) => {
             Leaving::Full
         }
         _ => Leaving::Broken,
@@ -228,7 +215,7 @@ async fn close(socket: &mut Socket, leaving: Leaving) {
         Leaving::Unauthenticated => Some((4401, "no valid credentials")),
         Leaving::TooLarge => Some((1009, "the frame is too large")),
         Leaving::NotText => Some((1003, "frames are JSON texts")),
-        Leaving::Full => Some((1013, "the node holds as many bodies as it can")),
+        Leaving::Full => Some((1013, "you have your share of this node")),
     };
     let last_words = async {
         if leaving == Leaving::Stopping {
@@ -343,7 +330,7 @@ impl Connection {
     /// Writes one message: while the client takes none, none is made.
     async fn write(&mut self, message: Message) -> Result<(), Leaving> {
         let began = Instant::now();
-        let sent = timeout(limits::BODY_TIME, self.socket.send(message)).await;
+        let sent = timeout(limits::BODY_TIME, metered::write(&mut self.socket, message)).await;
         sent.map_err(|_| Leaving::Silent)?.map_err(|_| Leaving::Broken)?;
         // A client that took a long message was there, though nothing was read from it meanwhile.
         if began.elapsed() >= limits::CONSUMER_PERIOD {
@@ -353,8 +340,10 @@ impl Connection {
     }
 
     async fn pushed(&mut self, (name, consumer, pulled): Pulled) -> Result<(), Leaving> {
+        let mut memory = None;
         let text = match pulled {
-            Ok(message) => {
+            Ok(mut message) => {
+                memory = message.memory.take();
                 self.pulls.push(pull(name, consumer));
                 frames::message(&format!("c{name}"), &message.into())
             }
@@ -371,7 +360,9 @@ impl Connection {
                 }
             }
         };
-        self.write(Message::text(text)).await
+        let written = self.write(Message::text(text)).await;
+        drop(memory);
+        written
     }
 
     async fn hear(&mut self, read: Incoming) -> Result<(), Leaving> {
@@ -390,16 +381,18 @@ impl Connection {
                 if !self.here.app.broker.access.is_current(&self.caller) {
                     return Err(Leaving::Unauthenticated);
                 }
-                self.operate(&text, held).await
+                self.operate(text, held).await
             }
             Message::Ping(_) | Message::Pong(_) => Ok(()),
             _ => Err(Leaving::NotText),
         }
     }
 
-    async fn operate(&mut self, text: &str, held: Reservation) -> Result<(), Leaving> {
-        let (reference, op) = frames::read(text);
-        let outcome = match op {
+    async fn operate(&mut self, text: Utf8Bytes, held: Reservation) -> Result<(), Leaving> {
+        let parsers = &self.here.app.parsers;
+        let (reference, op) = parsers.run(text.len(), move || frames::read(&text)).await;
+        let counted = self.here.app.broker.access.count_request(&self.caller);
+        let outcome = match counted.map_err(Problem::from).and(op) {
             Ok(Op::Subscribe(wanted)) => self.subscribe(wanted).await,
             Ok(Op::Credit(more)) => self.credit(&more.consumer, more.credit),
             Ok(Op::Unsubscribe(it)) => self.consumer(&it.consumer).map(|handle| {
@@ -409,7 +402,7 @@ impl Connection {
             Ok(Op::Hello(_)) => {
                 Err(Problem::invalid("op", "this connection is authenticated", "repeated"))
             }
-            Ok(op) => match self.slot.another() {
+            Ok(op) => match self.slot.another(self.caller.user) {
                 Ok(slot) => {
                     self.begin(reference, op, (held, slot));
                     return Ok(());

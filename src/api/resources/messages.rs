@@ -113,11 +113,8 @@ pub(super) async fn receive_from(
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     // The wait asked for is not the operation's.
     auth.deadline.set(limits::OPERATION_TIME + Duration::from_secs(wait));
-    let mut paused = None;
-    // Who waits leaves its slot to those who have work.
-    let idle = || {
-        paused = paused.take().or_else(|| auth.slot.as_ref().map(InFlight::pause));
-    };
+    // A request that waits leaves its slot to those that have work.
+    let idle = || auth.slot.iter().for_each(InFlight::release);
     let broker = &auth.app.broker;
     let messages = broker.messages.receive(&auth.caller, source, request, idle).await?;
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();

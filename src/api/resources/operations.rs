@@ -63,7 +63,7 @@ impl Operations {
 
     /// Numbers about the node, in Prometheus' text format
     #[oai(path = "/metrics", method = "get", operation_id = "get_metrics")]
-    async fn metrics(&self, here: Here) -> Exposition {
-        Exposition((here.app.metrics)())
+    async fn metrics(&self, request: &poem::Request) -> Result<Exposition, Problem> {
+        crate::api::exposition::render(request).await.map(Exposition)
     }
 }

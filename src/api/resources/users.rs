@@ -2,11 +2,13 @@
 
 use crate::api::auth::{Auth, Visitor};
 use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::dto::scalars::Secret;
 use crate::api::dto::users::{Owned, Registration, UserPage, UserPatch, UserView};
 use crate::api::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
 use crate::api::problem::Problem;
 use crate::base::names::UserName;
 use crate::broker;
+use crate::protocol::record::{Quotas, User};
 use poem_openapi::OpenApi;
 
 /// The handlers of `/users`.
@@ -22,9 +24,10 @@ impl Users {
         body: Body<Registration>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let (broker, by) = (&visitor.app.broker, visitor.caller.as_ref());
-        let Registration { username, password } = body.0;
+        let Registration { username, password, setup_token } = body.0;
+        let (token, origin) = (setup_token.as_ref().map(Secret::as_str), visitor.origin());
         let user =
-            broker.access.register(by, visitor.origin(), &username, password.as_str()).await?;
+            broker.access.register_with(token, by, origin, &username, password.as_str()).await?;
         Ok(view(JsonResponse::created, user))
     }
 
@@ -51,7 +54,11 @@ impl Users {
     #[oai(path = "/users/me", method = "get", operation_id = "get_current_user")]
     async fn me(&self, auth: Auth) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
-        Ok(view(JsonResponse::ok, user))
+        // Clients ask this to check their credentials: that must not count all their queues.
+        if user.value.quotas == Quotas::default() {
+            return Ok(view(JsonResponse::ok, user));
+        }
+        Ok(with_usage(&auth, user).await)
     }
 
     /// Look at a user
@@ -63,7 +70,7 @@ impl Users {
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
-        Ok(view(JsonResponse::ok, user))
+        Ok(with_usage(&auth, user).await)
     }
 
     /// Change a user
@@ -93,7 +100,7 @@ impl Users {
         username: Path<UserSegment>,
         /// What becomes of the user's queues. Default: `refuse`.
         owned: Query<Owned>,
-        /// Who gets them, with `owned=transfer`.
+        /// Who gets them, with `owned=transfer`. Only administrators may transfer.
         new_owner: Query<NewOwner>,
         /// Only if its etag is still this one.
         #[oai(name = "If-Match")]
@@ -109,11 +116,18 @@ impl Users {
 /// A user as an answer with its etag.
 fn view(
     answer: fn(UserView) -> JsonResponse<UserView>,
-    user: broker::Entry<crate::protocol::record::User>,
+    user: broker::Entry<User>,
 ) -> JsonResponse<UserView> {
     let view = UserView::from(user);
     let etag = view.etag.clone();
     answer(view).etag(&etag)
+}
+
+/// A user as an answer, with what its queues and topics hold.
+async fn with_usage(auth: &Auth, user: broker::Entry<User>) -> JsonResponse<UserView> {
+    let usage = Some(auth.app.broker.messages.usage_of(user.value.id).await.into());
+    let etag = broker::etag(&user.record);
+    JsonResponse::ok(UserView { usage, ..user.into() }).etag(&etag)
 }
 
 /// What becomes of the queues; the two parameters must fit each other.

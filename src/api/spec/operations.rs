@@ -238,7 +238,8 @@ operations! {
     register_user POST "/v1/users" users OpenRegistration;
         body etag [201 "The user."]
         [UNAUTHENTICATED, REGISTRATION_CLOSED, NAME_TAKEN, USER_NOT_FOUND, RATE_LIMITED]
-        "The first user of a cluster that has no configured administrator becomes one.";
+        "While a cluster has no administrator, a user becomes one by registering with `setup_token`, or \
+        on the machine of a node that listens on a loopback address.";
     list_users GET "/v1/users" users Admin;
         [200 "A page of users, by name."] [FORBIDDEN] "";
     get_current_user GET "/v1/users/me" users AnyUser;
@@ -250,13 +251,13 @@ operations! {
         body etag [200 "The user as changed."]
         [FORBIDDEN, USER_NOT_FOUND, PRECONDITION_FAILED]
         "Yourself: the password only, with `current_password`. A new password, or `disabled`, \
-        ends the user's other sessions.";
+        ends the user's other sessions. A new password also ends the API keys, unless `keep_api_keys`.";
     delete_user DELETE "/v1/users/{username}" users SelfOrAdmin;
         [204 "The user is gone."] [FORBIDDEN, USER_NOT_FOUND, STILL_OWNS, PRECONDITION_FAILED, QUOTA]
         "Sessions, keys and grants go with the user; messages sent keep the sender's name.";
 
     create_session POST "/v1/sessions" sessions Nobody;
-        body [201 "The session and its token."] [BAD_CREDENTIALS, RATE_LIMITED]
+        body [201 "The session and its token."] [BAD_CREDENTIALS, FORBIDDEN, RATE_LIMITED]
         "Unknown users and wrong passwords get the same answer after the same time.";
     list_sessions GET "/v1/sessions" sessions AnyUser;
         [200 "A page of your sessions."] [] "";
@@ -306,7 +307,7 @@ operations! {
         [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
         body [200 "The grant."] [NOT_OWNER, QUEUE_NOT_FOUND, USER_NOT_FOUND, QUOTA]
-        "Replaces what that user was granted before.";
+        "Replaces what that user was granted before. An API key grants only rights that are among its scopes.";
     delete_queue_grant DELETE "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
         [204 "There is no such grant, or none any more."]
         [NOT_OWNER, QUEUE_NOT_FOUND, USER_NOT_FOUND] "";
@@ -489,7 +490,10 @@ operations! {
     get_liveness GET "/livez" operations Nobody; [200 "It runs."] [TOO_LARGE] "";
     get_readiness GET "/readyz" operations Nobody;
         [200 "It takes requests."] [TOO_LARGE, STARTING, NOT_READY, NOT_A_MEMBER] "";
-    get_metrics GET "/metrics" operations Nobody; [200 "The numbers."] [TOO_LARGE] "";
+    get_metrics GET "/metrics" operations Nobody; [200 "The numbers."]
+        [UNAUTHENTICATED, TOO_LARGE, RATE_LIMITED, NOT_ENOUGH_REPLICAS]
+        "Unless the setting `http.metrics` says otherwise, only a client on the node's own machine is \
+        answered without credentials. An administrator also gets the quotas of users, and their use.";
 }
 
 /// The row of an operation id.

@@ -5,7 +5,7 @@ use super::rights::right_words;
 use super::sessions::place;
 use crate::base::ids::ApiKeyId;
 use crate::base::limits::API_KEYS_PER_USER_MAX;
-use crate::broker::{BrokerResult, Caller, Page, Refusal};
+use crate::broker::{BrokerResult, Caller, Credential, Page, Refusal};
 use crate::protocol::record::{ApiKey, Kind, Record, RecordKey, Right, Value};
 use crate::security::{Token, TokenKind};
 use std::collections::BTreeSet;
@@ -37,8 +37,12 @@ impl Access {
             let message = "a key ends in the future";
             return Err(Refusal::invalid("expires_at", "past", message));
         }
+        self.check_not_outliving(by, expires_ms)?;
+        // Read before the caller is judged again: a key must not outlive a password that has just changed.
+        let epoch = self.enabled(by, |user| user.keys_epoch).filter(|_| self.is_current(by));
+        let epoch = epoch.ok_or(Refusal::Unauthenticated)?;
         let is_good = |(_, record): &(RecordKey, Arc<Record>)| match &record.value {
-            Value::ApiKey(it) => it.expires_ms.is_none_or(|end| end > now_ms),
+            Value::ApiKey(it) => it.expires_ms.is_none_or(|end| end > now_ms) && it.epoch >= epoch,
             _ => false,
         };
         let (good, expired): (Vec<_>, Vec<_>) =
@@ -59,6 +63,7 @@ impl Access {
             created_ms: now_ms,
             expires_ms,
             scopes,
+            epoch,
         };
         let key = RecordKey::new(Kind::ApiKey, hash);
         self.create(&key, Value::ApiKey(api_key.clone())).await?;
@@ -69,7 +74,20 @@ impl Access {
         Ok((token, api_key))
     }
 
-    /// The caller's own API keys, the oldest first; expired ones are left out.
+    /// Refuses a new key that would last longer than the key by which it is made.
+    fn check_not_outliving(&self, by: &Caller, expires_ms: Option<u64>) -> BrokerResult<()> {
+        let Credential::ApiKey { id, .. } = &by.credential else { return Ok(()) };
+        let own = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+        match own.and_then(|record| record.api_key()?.expires_ms) {
+            Some(end_ms) if expires_ms.is_none_or(|new_ms| new_ms > end_ms) => {
+                let message = "a key that expires makes only keys that expire no later than itself";
+                Err(Refusal::invalid("expires_at", "range", message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The caller's own API keys, the oldest first; ended ones are left out.
     ///
     /// # Errors
     /// `Invalid`.
@@ -82,7 +100,9 @@ impl Access {
         let now_ms = self.clock.wall_ms();
         let records = self.catalog.api_keys_of(by.user);
         let api_keys = records.iter().filter_map(|(_, record)| record.api_key());
-        let living = api_keys.filter(|key| key.expires_ms.is_none_or(|end| end > now_ms)).cloned();
+        let is_kept = |key: &&ApiKey| self.enabled(by, |user| user.keeps_key(key)) == Some(true);
+        let living = api_keys.filter(|key| key.expires_ms.is_none_or(|end| end > now_ms));
+        let living = living.filter(is_kept).cloned();
         let order = |key: &ApiKey| place(key.created_ms, &key.id.0);
         self.page_of_own(b"api-keys", by, cursor, limit, living.collect(), order)
     }
@@ -209,19 +229,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_password_leaves_keys_and_disabled_stops_them() {
+    async fn a_new_password_ends_keys_unless_they_are_kept_and_disabled_stops_them() {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
         let (token, _) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
         let patch = UserPatch { password: Some("another one".into()), ..UserPatch::default() };
-        broker.access.update_user(&root, "ana", patch, None).await.unwrap();
+        let keeping = UserPatch { keeps_api_keys: true, ..patch.clone() };
+        broker.access.update_user(&root, "ana", keeping, None).await.unwrap();
         broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap();
         let disabled = |yes| UserPatch { disabled: Some(yes), ..UserPatch::default() };
         broker.access.update_user(&root, "ana", disabled(true), None).await.unwrap();
         let refused = broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap_err();
         assert_eq!(refused, Refusal::Unauthenticated);
         broker.access.update_user(&root, "ana", disabled(false), None).await.unwrap();
-        broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap();
+        let by_key = broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap();
+        broker.access.update_user(&root, "ana", patch, None).await.unwrap();
+        let refused = broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap_err();
+        assert_eq!(refused, Refusal::Unauthenticated);
+        for late in [&ana, &by_key] {
+            let made = broker.access.create_api_key(late, "late", None, None).await;
+            assert_eq!(made.err(), Some(Refusal::Unauthenticated));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_key_that_expires_makes_no_key_that_outlives_it() {
+        let (broker, clock) = broker_and_clock();
+        let (ana, end) = (user(&broker, "ana").await, clock.wall_ms() + 1_000);
+        let (token, _) = broker.access.create_api_key(&ana, "ci", Some(end), None).await.unwrap();
+        let key = broker.access.authenticate_bearer(token.as_str(), HERE).await.unwrap();
+        for later in [None, Some(end + 1)] {
+            let refused = broker.access.create_api_key(&key, "more", later, None).await;
+            assert_eq!(fault(&refused.err().unwrap()), "expires_at");
+        }
+        broker.access.create_api_key(&key, "more", Some(end), None).await.unwrap();
     }
 }

@@ -1,20 +1,60 @@
-//! The first administrator: the configured one, or else the cluster's first user.
+//! The first administrator: the configured one, or else the first user that shows the setup token or
+//! registers on the machine of a node.
 
 use super::Access;
-use super::users::{HASHERS_BUSY, live, live_user, new_user, user_key};
+use super::users::{HASHERS_BUSY, Standing, live, live_user, new_user, user_key};
 use crate::base::ids::{Generation, UserId};
 use crate::base::limits::REGISTER_TIME;
 use crate::base::names::UserName;
 use crate::broker::access::absent::ABSENT_MS;
 use crate::broker::audit::{Act, OK};
-use crate::broker::records::Step;
-use crate::broker::{BrokerResult, Origin, Refusal};
+use crate::broker::records::{Step, free_draft};
+use crate::broker::{BrokerResult, Origin, Outcome, Refusal};
 use crate::metadata::Draft;
 use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
+/// The address of what the node does by itself.
+const THIS_NODE: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+
 impl Access {
+    /// Whether the cluster still waits for its first administrator, as far as this node knows.
+    #[must_use]
+    pub fn wants_first_admin(&self) -> bool {
+        self.catalog.count_admins() == 0
+            && !self.settings.admin_configured
+            && !self.catalog.is_partial()
+    }
+
+    /// Accepts the setup token until the cluster has an administrator.
+    pub(super) async fn check_setup_token(&self, token: &str) -> BrokerResult<()> {
+        if !self.keys.is_setup_token(token) {
+            return Err(Refusal::SetupTokenRefused);
+        }
+        // A node that has just joined, or was away, may not know of the administrators yet.
+        if !self.registers.fresh_within(REGISTER_TIME).await {
+            return Err(Refusal::NotEnoughReplicas { outcome: Outcome::NotStored });
+        }
+        if self.wants_first_admin() { Ok(()) } else { Err(Refusal::SetupTokenRefused) }
+    }
+
+    /// Removes a user that has registered with the setup token at the same time as the first administrator:
+    /// the token is for one user.
+    pub(super) async fn remove_unless_first(&self, name: &UserName) -> BrokerResult<()> {
+        let id = self.catalog.user(name).and_then(|record| Some(record.user()?.id));
+        let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new()));
+        match (first.as_ref().map(|record| &record.value), id) {
+            (Some(Value::FirstAdmin(first)), Some(id))
+                if *first != id && self.catalog.user_by_id(*first).is_some() =>
+            {
+                self.retire_user(&user_key(name), id, |latest, _| Ok(free_draft(latest))).await?;
+                Err(Refusal::SetupTokenRefused)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Makes sure that the configured administrator exists and is one. The password is set only
     /// when the user is made by this call. For the start.
     ///
@@ -25,7 +65,7 @@ impl Access {
             .map_err(|e| Refusal::invalid("username", "name", e.to_string()))?;
         if self.catalog.user(&name).is_none() {
             new_user(name.as_str(), password)?;
-            match self.create_user(&name, password, true).await {
+            match self.create_user(&name, password, Standing::Admin, THIS_NODE).await {
                 // Another node was faster: the user exists, and is made an administrator below.
                 Ok(()) | Err(Refusal::NameTaken { .. }) => {}
                 Err(refusal) => return Err(refusal),
@@ -46,7 +86,7 @@ impl Access {
         Ok(())
     }
 
-    /// Makes the oldest user the administrator of a cluster that has none, and none configured. The choice
+    /// Makes the oldest trusted user the administrator of a cluster that has none, and none configured. The choice
     /// is decided in a record of its own, so that two nodes make the same choice. It is decided only after
     /// the user exists, so that a failed registration leaves no choice to be undone. If a crash comes in
     /// between, the next registration or the sweep completes it.
@@ -89,8 +129,7 @@ impl Access {
 
     /// Whether this node knows of no administrator, and the first user should become one.
     fn lacks_admin(&self) -> bool {
-        let nobody = self.catalog.count_admins() == 0 && self.catalog.count_users() > 0;
-        nobody && !self.settings.admin_configured && !self.catalog.is_partial()
+        self.wants_first_admin() && self.catalog.count_users() > 0
     }
 
     /// For how long this node has found no administrator, in ms. `lacks`: what it finds now.
@@ -101,11 +140,12 @@ impl Access {
         since.map_or(0, |since| now_ms.saturating_sub(since))
     }
 
-    /// The user that registered first of all that exist.
+    /// The trusted user that registered first of all that exist.
     fn oldest_user(&self) -> Option<UserId> {
         let all = |_: &RecordKey, _: &Record| true;
         let users = self.catalog.page(Kind::User, b"", None, usize::MAX, &all);
-        let by_age = users.iter().filter_map(|(_, record)| record.user());
+        let by_age =
+            users.iter().filter_map(|(_, record)| record.user()).filter(|it| it.is_trusted);
         by_age.min_by_key(|user| (user.created_ms, user.id)).map(|user| user.id)
     }
 
@@ -135,5 +175,5 @@ fn note_appointed(name: &str, why: &str) {
         outcome: OK,
         detail: why,
     };
-    act.note(&Origin::from(IpAddr::V6(Ipv6Addr::UNSPECIFIED)));
+    act.note(&Origin::from(THIS_NODE));
 }

@@ -4,7 +4,9 @@ pub(super) mod absent;
 pub mod api_keys;
 pub(super) mod first_admin;
 pub(super) mod last_admin;
+mod logins;
 pub(super) mod password_cache;
+pub mod quotas;
 pub(super) mod rate_limits;
 pub mod rights;
 pub mod sessions;
@@ -12,8 +14,8 @@ pub mod users;
 
 use super::records::Records;
 use super::{BrokerParts, BrokerSettings};
+use crate::base::ids::UserId;
 use crate::base::limits;
-use crate::base::names::UserName;
 use crate::base::seams::{Clock, Rng};
 use crate::metadata::{Catalog, Registers};
 use crate::security::{Keys, Passwords};
@@ -34,8 +36,10 @@ pub struct Access {
     settings: BrokerSettings,
     basic: BasicCache,
     crowded: sessions::Crowded,
-    /// Failed logins, by user name, existing or not.
-    failures: Rates<UserName>,
+    guesses: logins::Guesses,
+    hashing: logins::Turns,
+    /// Requests of the users that have a quota of them.
+    requests: Rates<UserId>,
     /// Passwords checked, by address.
     logins: Rates<IpAddr>,
     /// Registrations, by address.
@@ -61,7 +65,9 @@ impl Access {
             settings: parts.settings.clone(),
             basic: BasicCache::new(&*parts.rng),
             crowded: sessions::Crowded::default(),
-            failures: Rates::new(limits::FAILED_LOGINS_PER_MINUTE),
+            guesses: logins::Guesses::new(&parts.registers, parts.clock.clone()),
+            hashing: logins::Turns::default(),
+            requests: Rates::within(1_000, u32::MAX),
             logins: Rates::new(limits::LOGINS_PER_MINUTE),
             registrations: Rates::new(limits::REGISTRATIONS_PER_MINUTE),
             admins: tokio::sync::Mutex::new(()),

@@ -2,7 +2,7 @@
 //!
 //! An entry is a keyed hash of the user's id, the password's version, the client's address and the password.
 //! Every use looks up the user's current record. The address is part of it because a hit does not check the
-//! limit of failed logins per user: it must not answer guesses that this limit refuses.
+//! limits of failed logins: it must not answer guesses that these limits refuse.
 
 use crate::base::ids::UserId;
 use crate::base::limits::BASIC_CACHE_ENTRIES_MAX;

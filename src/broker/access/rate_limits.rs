@@ -1,13 +1,13 @@
-//! Rate limits: how often something may be tried in a minute.
+//! Rate limits: how often something may be tried in a window of time.
 
 use crate::base::limits::RATE_ENTRIES_MAX;
 use crate::broker::{BrokerResult, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-const WINDOW_MS: u64 = 60_000;
+const MINUTE_MS: u64 = 60_000;
 
-/// Counts tries by key. A key's minute begins with its first try; times are of a clock that never
+/// Counts tries by key. A key's window begins with its first try; times are of a clock that never
 /// steps, in ms.
 pub(crate) struct Rates<K> {
     limit: u32,
@@ -16,15 +16,22 @@ pub(crate) struct Rates<K> {
 
 /// At most `RATE_ENTRIES_MAX` keys: a new one replaces the oldest.
 struct Windows<K> {
-    /// When the key's minute began, and the tries in it.
+    window_ms: u64,
+    /// When the key's window began, and the tries in it.
     by_key: BTreeMap<K, (u64, u32)>,
-    /// The keys, ordered by when their minute began.
+    /// The keys, ordered by when their window began.
     by_age: BTreeSet<(u64, K)>,
 }
 
 impl<K: Ord + Clone> Rates<K> {
+    /// So many tries in a minute.
     pub(crate) fn new(limit: u32) -> Self {
-        let windows = Windows { by_key: BTreeMap::new(), by_age: BTreeSet::new() };
+        Self::within(MINUTE_MS, limit)
+    }
+
+    /// So many tries in that time.
+    pub(crate) fn within(window_ms: u64, limit: u32) -> Self {
+        let windows = Windows { window_ms, by_key: BTreeMap::new(), by_age: BTreeSet::new() };
         Self { limit, windows: Mutex::new(windows) }
     }
 
@@ -39,8 +46,13 @@ impl<K: Ord + Clone> Rates<K> {
 
     /// Counts a try, or refuses it and does not count it.
     pub(crate) fn take(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
+        self.take_of(key, self.limit, now_ms)
+    }
+
+    /// [`Self::take`] for a key that has a limit of its own.
+    pub(crate) fn take_of(&self, key: &K, limit: u32, now_ms: u64) -> BrokerResult<()> {
         let mut windows = self.lock();
-        windows.check(key, now_ms, self.limit)?;
+        windows.check(key, now_ms, limit)?;
         windows.count(key, now_ms);
         Ok(())
     }
@@ -49,7 +61,7 @@ impl<K: Ord + Clone> Rates<K> {
 impl<K: Ord + Clone> Windows<K> {
     fn check(&self, key: &K, now_ms: u64, limit: u32) -> BrokerResult<()> {
         let Some((began_ms, tries)) = self.by_key.get(key) else { return Ok(()) };
-        let left_ms = (began_ms + WINDOW_MS).saturating_sub(now_ms);
+        let left_ms = (began_ms + self.window_ms).saturating_sub(now_ms);
         if *tries < limit || left_ms == 0 {
             return Ok(());
         }
@@ -59,7 +71,7 @@ impl<K: Ord + Clone> Windows<K> {
 
     fn count(&mut self, key: &K, now_ms: u64) {
         while let Some((began_ms, _)) = self.by_age.first()
-            && began_ms + WINDOW_MS <= now_ms
+            && began_ms + self.window_ms <= now_ms
         {
             self.forget_oldest();
         }

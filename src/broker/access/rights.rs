@@ -74,7 +74,10 @@ impl Access {
             Credential::ApiKey { id, .. } => {
                 let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
                 let key = record.as_ref().and_then(|record| record.api_key());
-                key.is_some_and(|key| key.expires_ms.is_none_or(|end| end > now_ms))
+                key.is_some_and(|key| {
+                    key.expires_ms.is_none_or(|end| end > now_ms)
+                        && self.enabled(by, |user| user.keeps_key(key)) == Some(true)
+                })
             }
             Credential::Password { version } => {
                 self.enabled(by, |user| user.password_version) == Some(*version)
@@ -105,7 +108,7 @@ impl Access {
         self.records.refresh(&[user_key(&by.name)]).await
     }
 
-    fn enabled<T>(&self, by: &Caller, ask: impl FnOnce(&User) -> T) -> Option<T> {
+    pub(super) fn enabled<T>(&self, by: &Caller, ask: impl FnOnce(&User) -> T) -> Option<T> {
         self.enabled_user(by.user, ask)
     }
 
@@ -309,5 +312,39 @@ mod tests {
         assert_eq!(names, ["b"]);
         assert!(broker.objects.get_queue(&key, "b").await.is_ok());
         assert!(broker.objects.get_queue(&key, "a").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_key_grants_only_the_rights_that_it_has() {
+        let broker = broker();
+        let (ana, _eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        let key = scoped(&broker, &ana, &[Right::Manage, Right::Send]).await;
+        let more = broker.objects.put_grant(&key, "q", "eva", [Right::Send, Right::Receive]).await;
+        assert_eq!(more.err(), Some(Refusal::OutOfScope { needs: "receive" }));
+        broker.objects.put_grant(&key, "q", "eva", [Right::Send]).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn g6_naming_a_queue_for_dead_letters_needs_the_right_to_send_there() {
+        let broker = broker();
+        let (ana, gus) = (user(&broker, "ana").await, user(&broker, "gus").await);
+        for name in ["inbox", "payments"] {
+            broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
+        }
+        broker.objects.put_grant(&ana, "inbox", "gus", [Right::Manage]).await.unwrap();
+        let dead_letter = Some("payments".to_owned());
+        let change = QueueChange { dead_letter: dead_letter.clone(), ..QueueChange::default() };
+        let update =
+            async |by| broker.objects.update_queue(by, "inbox", change.clone(), None).await;
+        assert_eq!(update(&gus).await.err(), Some(Refusal::Forbidden { needs: "send" }));
+        let key = scoped(&broker, &ana, &[Right::Manage, Right::Subscribe]).await;
+        let no_scope = Some(Refusal::OutOfScope { needs: "send" });
+        assert_eq!(broker.objects.put_queue(&key, "new", change.clone()).await.err(), no_scope);
+        broker.objects.put_topic(&ana, "t", Default::default()).await.unwrap();
+        let given = crate::broker::SubscriptionChange { dead_letter, ..Default::default() };
+        assert_eq!(broker.objects.put_subscription(&key, "t", "s", &given).await.err(), no_scope);
+        update(&ana).await.unwrap();
+        assert!(update(&gus).await.is_ok(), "repeating what the owner has chosen gives nothing");
     }
 }

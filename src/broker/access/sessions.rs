@@ -1,11 +1,12 @@
 //! Authentication by user name and password, by session or by API key; and the sessions themselves.
 
 use super::Access;
-use super::users::{HASHERS_BUSY, rate_key, user_key};
+use super::users::{HASHERS_BUSY, user_key};
 use crate::base::ids::{Generation, SessionId, UserId};
 use crate::base::limits;
 use crate::base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
 use crate::base::names::UserName;
+use crate::base::shares::network_of;
 use crate::broker::audit::{self, Act};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
@@ -100,7 +101,11 @@ impl Access {
         let session = record.session();
         let holder = || {
             let (name, holder) = self.catalog.user_by_id(user).ok_or(Refusal::Unauthenticated)?;
-            let accepts = |it: &&User| !it.disabled && session.is_none_or(|own| it.keeps(own));
+            let accepts = |it: &&User| {
+                let is_kept = session.is_some_and(|own| it.keeps(own))
+                    || record.api_key().is_some_and(|own| it.keeps_key(own));
+                is_kept && !it.disabled
+            };
             Ok((name, holder.user().filter(accepts).ok_or(Refusal::Unauthenticated)?.admin))
         };
         let keys = [RecordKey::new(Kind::User, user_name.as_str())];
@@ -133,11 +138,16 @@ impl Access {
         let address = origin.address;
         // The rate limit is checked before the cache: otherwise guesses from the address of a cached client
         // would not be limited.
-        let within = self.logins.check(&rate_key(address), self.clock.boottime_ms());
+        let within = self.logins.check(&network_of(address), self.clock.boottime_ms());
         within.inspect_err(|refusal| note_login_refused("login", name, refusal, &origin))?;
         if let Ok(name) = UserName::parse(name) {
             self.records.refresh(&[user_key(&name)]).await?;
-            if let Some(caller) = self.remembered(name, password, &origin) {
+            if let Some(caller) = self.remembered(&name, password, &origin) {
+                return Ok(caller);
+            }
+            // A client that begins with many requests at once has its password hashed for the first ones.
+            drop(self.hashing.take(address).await?);
+            if let Some(caller) = self.remembered(&name, password, &origin) {
                 return Ok(caller);
             }
         }
@@ -150,12 +160,12 @@ impl Access {
         Ok(caller)
     }
 
-    fn remembered(&self, name: UserName, password: &str, origin: &Origin) -> Option<Caller> {
-        let record = self.catalog.user(&name)?;
+    fn remembered(&self, name: &UserName, password: &str, origin: &Origin) -> Option<Caller> {
+        let record = self.catalog.user(name)?;
         // The current record of the user [F21]; a disabled user takes as long as an unknown one.
         let user = record.user().filter(|user| !user.disabled)?;
         let entry = self.basic.entry(user.id, user.password_version, password, origin.address);
-        self.basic.knows(&entry).then(|| caller(name, user, origin))
+        self.basic.knows(&entry).then(|| caller(name.clone(), user, origin))
     }
 
     /// Begins a session. If the user then has more than 100, the oldest ends soon after.
@@ -305,28 +315,30 @@ impl Access {
         let key = name.as_ref().map(user_key);
         self.records.refresh(key.as_slice()).await?;
         let now_ms = self.clock.boottime_ms();
-        self.logins.take(&rate_key(address), now_ms)?;
+        self.logins.take(&network_of(address), now_ms)?;
         if let Some(name) = &name {
-            self.failures.check(name, now_ms)?;
+            self.guesses.check(name, address)?;
         }
         let latest = || key.as_ref().and_then(|key| self.catalog.live(key));
         let mut record = latest();
-        let mut matches = self.matches(password, record.as_deref()).await?;
+        let mut matches = self.matches(password, record.as_deref(), address).await?;
         let Some(name) = name else { return Err(Refusal::BadCredentials) };
         if !matches {
             // Counted before anything is awaited: parallel guesses get no more tries than serial ones.
-            self.failures.take(&name, self.clock.boottime_ms())?;
+            self.guesses.check(&name, address)?;
+            self.guesses.note(&name, address, false);
             // The user or its password may be new [R41]. Known and unknown names both take this one query.
             self.records.confirm_all(key.as_slice()).await?;
             if latest() != record {
                 record = latest();
-                matches = self.matches(password, record.as_deref()).await?;
+                matches = self.matches(password, record.as_deref(), address).await?;
             }
         }
         match record.as_deref().and_then(Record::user) {
             Some(user) if matches && self.is_as_checked(&name, user) => {
                 // Other attempts may have failed meanwhile.
-                self.failures.check(&name, self.clock.boottime_ms())?;
+                self.guesses.check(&name, address)?;
+                self.guesses.note(&name, address, true);
                 Ok((name, user.clone()))
             }
             _ => Err(Refusal::BadCredentials),
@@ -334,7 +346,13 @@ impl Access {
     }
 
     /// Whether a record is of an enabled user with this password. Takes one scrypt even without a record.
-    async fn matches(&self, password: &str, record: Option<&Record>) -> BrokerResult<bool> {
+    async fn matches(
+        &self,
+        password: &str,
+        record: Option<&Record>,
+        address: IpAddr,
+    ) -> BrokerResult<bool> {
+        let _turn = self.hashing.take(address).await?;
         let user = record.and_then(Record::user);
         let verified =
             self.passwords.verify(password, user.map(|user| user.password.as_str())).await;

@@ -1,16 +1,19 @@
 //! Users: their records, their passwords, and which of them are administrators.
 
 use super::Access;
+use super::quotas::QuotaChange;
 use crate::base::ids::{Generation, SessionId, UserId};
 use crate::base::names::UserName;
+use crate::base::shares::network_of;
 use crate::broker::audit::{Act, OK, note_refused};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
 use crate::broker::{
     BrokerResult, Caller, Credential, Entry, Fault, Origin, Page, Refusal, check_if_match,
 };
+use crate::config::Registration;
 use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
+use crate::protocol::record::{Kind, Quotas, Record, RecordKey, State, User, Value};
 use std::net::IpAddr;
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -36,22 +39,31 @@ pub struct UserPatch {
     pub admin: Option<bool>,
     /// Whether no credential of the user is accepted.
     pub disabled: Option<bool>,
+    /// A new password leaves the user's API keys valid.
+    pub keeps_api_keys: bool,
+    /// New quotas.
+    pub quotas: Option<QuotaChange>,
+}
+
+/// What a new user is from its first moment on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::broker) enum Standing {
+    /// A user, and nothing else.
+    Plain,
+    /// It becomes the first administrator, if the cluster has none.
+    Trusted,
+    Admin,
 }
 
 impl Access {
-    /// Whether this node knows of no user yet.
-    #[must_use]
-    pub fn has_no_users(&self) -> bool {
-        self.catalog.count_users() == 0
-    }
-
     /// A live user's name.
     #[must_use]
     pub fn user_name(&self, id: UserId) -> Option<String> {
         self.catalog.user_by_id(id).map(|(name, _)| name.to_string())
     }
 
-    /// Makes a user. The first one of a cluster administers it, unless an administrator is configured.
+    /// Makes a user. The first one that registers on the machine of a node administers the cluster, unless
+    /// an administrator is configured.
     ///
     /// # Errors
     /// `RegistrationClosed`, `RateLimited` by address, `Invalid`, `NameTaken`, `Overloaded`,
@@ -63,8 +75,22 @@ impl Access {
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
-        let origin = origin.into();
-        let registered = self.try_register(by, &origin, name, password).await;
+        self.register_with(None, by, origin.into(), name, password).await
+    }
+
+    /// [`Self::register`]; with the setup token, the first administrator registers from anywhere.
+    ///
+    /// # Errors
+    /// As [`Self::register`], and `SetupTokenRefused`.
+    pub async fn register_with(
+        &self,
+        setup_token: Option<&str>,
+        by: Option<&Caller>,
+        origin: Origin,
+        name: &str,
+        password: &str,
+    ) -> BrokerResult<Entry<User>> {
+        let registered = self.try_register(setup_token, by, &origin, name, password).await;
         if let Err(refusal) = &registered {
             note_refused("register", name, refusal, &origin);
         }
@@ -73,24 +99,37 @@ impl Access {
 
     async fn try_register(
         &self,
+        setup_token: Option<&str>,
         by: Option<&Caller>,
         origin: &Origin,
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
         let by_admin = by.is_some_and(|by| self.is_admin(by));
-        if !self.settings.registration_open && !by_admin {
-            return Err(Refusal::RegistrationClosed);
+        let is_open = match self.settings.registration {
+            Registration::Auto => origin.is_local,
+            Registration::Open => true,
+            Registration::Closed => false,
+        };
+        match setup_token {
+            Some(token) => self.check_setup_token(token).await?,
+            None if is_open || by_admin => {}
+            None => return Err(Refusal::RegistrationClosed),
         }
         let name = new_user(name, password)?;
         if !by_admin {
-            self.registrations.take(&rate_key(origin.address), self.clock.boottime_ms())?;
+            self.registrations.take(&network_of(origin.address), self.clock.boottime_ms())?;
         }
-        self.create_user(&name, password, false).await?;
+        let is_trusted = setup_token.is_some() || origin.is_local;
+        let standing = if is_trusted { Standing::Trusted } else { Standing::Plain };
+        self.create_user(&name, password, standing, origin.address).await?;
         let actor = by.map_or(name.as_str(), |by| by.name.as_str());
         let object = ("user", name.as_str());
         Act { event: "register", actor, object, outcome: OK, detail: "" }.note(origin);
         self.appoint_first_admin().await?;
+        if !is_open && !by_admin {
+            self.remove_unless_first(&name).await?;
+        }
         let record = self.catalog.user(&name).ok_or(Refusal::UserNotFound)?;
         entry(&name, record)
     }
@@ -133,7 +172,7 @@ impl Access {
 
     /// Changes a user. A user may change its own password, knowing the old one; an administrator
     /// may change all. A new password and `disabled` end the user's sessions, but not the one that
-    /// a user changes its own password from.
+    /// a user changes its own password from. A new password also ends the API keys, unless they are kept.
     ///
     /// # Errors
     /// `Forbidden` (also for the last administrator, who stays one), `UserNotFound`, `Invalid`,
@@ -145,14 +184,14 @@ impl Access {
         patch: UserPatch,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<User>> {
-        if patch.admin.is_some() || patch.disabled.is_some() {
+        if patch.admin.is_some() || patch.disabled.is_some() || patch.quotas.is_some() {
             self.confirm_admin(by).await?;
         }
         let (name, record) = self.user_for(by, name, if_match).await?;
         let id = record.user().ok_or(Refusal::UserNotFound)?.id;
         let known_version = self.check_current(by, &name, &record, &patch).await?;
         let password = match &patch.password {
-            Some(password) => Some(self.hash(password).await?),
+            Some(password) => Some(self.hash(password, by.origin.address).await?),
             None => None,
         };
         // Only these changes can remove an administrator: a mere change of the password needs no lock.
@@ -196,11 +235,20 @@ impl Access {
             note_update(by, &name, &patch);
         }
         if ends_sessions && let Some(user) = record.user() {
-            let sessions = self.catalog.sessions_of(user.id).into_iter();
-            let ended = sessions.filter(|(_, it)| it.session().is_some_and(|it| !user.keeps(it)));
-            self.clear_away(ended.map(|(key, _)| key).collect()).await;
+            self.clear_ended(user).await;
         }
         entry(&name, record)
+    }
+
+    /// Frees the records of the sessions and API keys that a change of their user has ended.
+    async fn clear_ended(&self, user: &User) {
+        let is_ended = |record: &Record| {
+            record.session().is_some_and(|session| !user.keeps(session))
+                || record.api_key().is_some_and(|key| !user.keeps_key(key))
+        };
+        let all =
+            self.catalog.sessions_of(user.id).into_iter().chain(self.catalog.api_keys_of(user.id));
+        self.clear_away(all.filter(|(_, it)| is_ended(it)).map(|(key, _)| key).collect()).await;
     }
 
     /// Frees the records of a deleted user's sessions and API keys.
@@ -243,7 +291,8 @@ impl Access {
         &self,
         name: &UserName,
         password: &str,
-        admin: bool,
+        standing: Standing,
+        address: IpAddr,
     ) -> BrokerResult<()> {
         let key = user_key(name);
         let require_free = |latest: Option<&Arc<Record>>| match latest {
@@ -254,7 +303,7 @@ impl Access {
         self.records
             .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
             .await?;
-        let password = self.hash(password).await?;
+        let password = self.hash(password, address).await?;
         let rng = &*self.rng;
         let (id, now_ms) = (UserId::random(rng), self.clock.wall_ms());
         let rule = |latest: Option<&Arc<Record>>| {
@@ -263,12 +312,15 @@ impl Access {
                 id,
                 password: password.clone(),
                 password_version: 1,
-                admin,
+                admin: standing == Standing::Admin,
                 disabled: false,
                 created_ms: now_ms,
                 updated_ms: now_ms,
                 sessions_epoch: 0,
                 spared: None,
+                keys_epoch: 0,
+                is_trusted: standing != Standing::Plain,
+                quotas: Quotas::default(),
             };
             Ok(Step::Write(live(Generation::random(rng), user)))
         };
@@ -302,7 +354,8 @@ impl Access {
         }
     }
 
-    async fn hash(&self, password: &str) -> BrokerResult<String> {
+    async fn hash(&self, password: &str, address: IpAddr) -> BrokerResult<String> {
+        let _turn = self.hashing.take(address).await?;
         self.passwords.hash(password).await.map_err(|_| HASHERS_BUSY)
     }
 
@@ -313,7 +366,10 @@ impl Access {
         if let Some(hash) = hash {
             hash.clone_into(&mut next.password);
             next.password_version += 1;
+            // Whoever knew the old password may have made a key.
+            next.keys_epoch += u64::from(!patch.keeps_api_keys);
         }
+        next.quotas = patch.quotas.map_or(user.quotas, |change| change.over(user.quotas));
         if !next.admin || next.disabled {
             self.require_another_admin(user)?;
         }
@@ -336,17 +392,6 @@ pub(crate) fn user_key(name: &UserName) -> RecordKey {
 /// A user's name from the path.
 pub(crate) fn user_in_path(name: &str) -> BrokerResult<UserName> {
     UserName::parse(name).map_err(|e| Refusal::invalid("path.username", "name", e.to_string()))
-}
-
-/// The key of rate limits by address: an IPv6 client has a whole /64, which counts as one.
-pub(in crate::broker) fn rate_key(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(v6) => {
-            let network = u128::from(v6) & !u128::from(u64::MAX);
-            IpAddr::V6(network.into())
-        }
-        v4 => v4,
-    }
 }
 
 pub(in crate::broker) fn live(generation: Generation, user: User) -> Draft {
@@ -372,7 +417,11 @@ fn note_update(by: &Caller, name: &UserName, patch: &UserPatch) {
         by.note("set_password", object, "");
     }
     let flag = |what: &str, given: Option<bool>| given.map(|yes| format!("{what}={yes}"));
-    let flags = [flag("admin", patch.admin), flag("disabled", patch.disabled)];
+    let flags = [
+        flag("admin", patch.admin),
+        flag("disabled", patch.disabled),
+        patch.quotas.map(|it| it.words()),
+    ];
     let flags = flags.into_iter().flatten().collect::<Vec<_>>().join(" ");
     if !flags.is_empty() {
         by.note("update_user", object, &flags);

@@ -15,6 +15,7 @@ use super::receipts::Receipt;
 use super::receive::{ReceiveRequest, ReceivedMessage, clamp};
 use crate::base::ids::{Generation, RequesterId, SubscriptionId};
 use crate::base::limits;
+use crate::base::memory::Reservation;
 use crate::broker::{Action, BrokerResult, Caller, Refusal};
 use crate::crdt::dot::Dot;
 use crate::protocol::op::{self, SettleAction, SettleItem};
@@ -76,6 +77,7 @@ struct Shared {
     room: Notify,
     /// Cancelled when nothing more comes; `State::ended` says why.
     over: CancellationToken,
+    _memory: Reservation,
 }
 
 struct State {
@@ -118,7 +120,7 @@ impl Messaging {
     /// Begins a consumer.
     ///
     /// # Errors
-    /// [`Refusal`], when the source is unknown or the caller may not receive from it.
+    /// [`Refusal`], when the source is unknown, or the caller may not receive from it or has no memory left.
     pub async fn consume(
         self: &Arc<Self>,
         by: Caller,
@@ -132,6 +134,7 @@ impl Messaging {
         };
         let (ahead, unsettled) = (VecDeque::new(), BTreeMap::new());
         let shared = Arc::new(Shared {
+            _memory: self.account(&by).reserve(limits::REQUEST_BYTES)?,
             messaging: self.clone(),
             by,
             source,

@@ -71,8 +71,11 @@ impl Messaging {
             }
         }
         let Ok(places) = self.operations.places_of(source, &ids).await else { return };
-        let forwards = links.iter().map(|link| self.maintenance.forward(link, places.clone()));
-        is_some_left |= join_all(forwards).await.into_iter().any(|moved| moved.is_err());
+        let forwards = links.iter().map(|link| {
+            let moving = Box::pin(self.maintenance.forward(link, places.clone()));
+            (link, self.move_within_quotas(&link.target, moving))
+        });
+        is_some_left |= self.run_moves(forwards.collect()).await.is_err();
         if is_some_left {
             self.coordinator.replica().left_over().note(record.generation);
         }
@@ -86,8 +89,27 @@ impl Messaging {
         topic: &Topic,
     ) -> Result<(), op::ReplicaRefusal> {
         let links = self.links_of(record, topic);
-        let moves = links.iter().map(|link| self.move_all(link));
-        join_all(moves).await.into_iter().try_for_each(|moved| moved.map(|_| ()))
+        self.run_moves(links.iter().map(|link| (link, self.move_all(link))).collect()).await
+    }
+
+    /// Runs the moves of links, and returns the first obstacle. Those that a quota limits run one after the
+    /// other: at once, each would find the same room.
+    async fn run_moves<T>(
+        &self,
+        moves: Vec<(&Link, impl Future<Output = Result<T, op::ReplicaRefusal>>)>,
+    ) -> Result<(), op::ReplicaRefusal> {
+        let (mut free, mut limited) = (Vec::new(), Vec::new());
+        for (link, moving) in moves {
+            match self.metered_owner(&link.target) {
+                Some(_) => limited.push(Box::pin(moving)),
+                None => free.push(moving),
+            }
+        }
+        let mut results = join_all(free).await;
+        for moving in limited {
+            results.push(moving.await);
+        }
+        results.into_iter().try_for_each(|moved| moved.map(drop))
     }
 
     /// Moves the messages that a link may move now. One that has to stay does not hold up those behind it.
@@ -104,7 +126,9 @@ impl Messaging {
             let (places, next) = self.maintenance.movable(link, after, CHUNK).await?;
             if !places.is_empty() {
                 let count = places.len();
-                let moved = self.maintenance.forward_left(&link.anew(), places).await?;
+                let link = link.anew();
+                let moving = Box::pin(self.maintenance.forward_left(&link, places));
+                let moved = self.move_within_quotas(&link.target, moving).await?;
                 // Messages that met an obstacle are tried once more before those behind them.
                 if 0 < moved && moved < count && !is_again {
                     is_again = true;

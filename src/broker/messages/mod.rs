@@ -12,12 +12,17 @@ pub mod send;
 pub mod settle;
 pub mod sources;
 pub mod stats;
+pub mod usage;
 
-use super::BrokerParts;
 use super::access::Access;
 use super::objects::Objects;
 use super::records::Records;
+use super::{BrokerParts, Caller};
+use crate::base::ids::UserId;
+use crate::base::limits::RECEIVERS_WAITING_MAX;
+use crate::base::memory::{Account, Memory};
 use crate::base::seams::{Clock, Rng};
+use crate::base::shares::Shares;
 use crate::metadata::{Catalog, Registers};
 use crate::replication::maintenance::Maintenance;
 use crate::replication::operations::Operations;
@@ -43,6 +48,10 @@ pub struct Messaging {
     stopping: CancellationToken,
     /// The leases of pushed messages, whose consumers are notified when one is settled.
     consumers: consumers::LeaseHolders,
+    /// Places for receivers that wait.
+    waits: Shares<UserId>,
+    memory: Memory,
+    meters: usage::Meters,
 }
 
 impl Messaging {
@@ -51,6 +60,7 @@ impl Messaging {
         records: &Arc<Records>,
         access: &Arc<Access>,
         objects: &Arc<Objects>,
+        memory: &Memory,
     ) -> Self {
         Self {
             records: records.clone(),
@@ -67,6 +77,14 @@ impl Messaging {
             rng: parts.rng.clone(),
             stopping: parts.stopping.clone(),
             consumers: consumers::LeaseHolders::default(),
+            waits: Shares::new(RECEIVERS_WAITING_MAX),
+            memory: memory.clone(),
+            meters: usage::Meters::default(),
         }
+    }
+
+    /// The account to which a caller's messages and consumers are charged.
+    fn account(&self, by: &Caller) -> Account {
+        self.memory.of_user(by.user, by.origin.address)
     }
 }

@@ -7,6 +7,7 @@ use crate::broker::{Address, BrokerResult, Caller, Refusal};
 use crate::protocol::record::{Record, Right, Topic};
 use crate::protocol::stream::SubscriptionSet;
 use crate::replication::operations::send::{Outgoing, Sender, Stored};
+use crate::replication::replica::routes::Routes;
 
 /// How the publish of one message ended.
 #[derive(Clone, Debug)]
@@ -49,8 +50,9 @@ impl Messaging {
         let (mut fits, mut verdicts) = self.take_in(by, &intake, messages, key)?;
         if require_route {
             let readers = self.objects.readers_of(record.generation).await?;
-            refuse_unroutable(&readers, &mut fits, &mut verdicts);
+            refuse_unroutable(readers, &mut fits, &mut verdicts).await;
         }
+        self.charge_owner(value.owner, &fits).await?;
         let stored = if fits.is_empty() {
             Vec::new()
         } else {
@@ -75,13 +77,14 @@ impl Messaging {
 }
 
 /// Refuses the messages that no subscription wants.
-fn refuse_unroutable(
-    readers: &SubscriptionSet,
+async fn refuse_unroutable(
+    readers: SubscriptionSet,
     fits: &mut Vec<Outgoing>,
     verdicts: &mut [Option<Refusal>],
 ) {
-    let wanted: Vec<bool> =
-        fits.iter().map(|message| !readers.matched(&message.content).is_empty()).collect();
+    let contents = fits.iter().map(|message| &message.content).collect();
+    let matched = Routes::of(readers.into()).matched(contents).await;
+    let wanted: Vec<bool> = matched.iter().map(|readers| !readers.is_empty()).collect();
     let mut each = wanted.iter();
     for verdict in verdicts.iter_mut().filter(|verdict| verdict.is_none()) {
         if each.next() == Some(&false) {

@@ -5,6 +5,7 @@ use super::Messaging;
 use super::sources::{Reading, Source};
 use crate::base::ids::RequesterId;
 use crate::base::limits;
+use crate::base::memory::Reservation;
 use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
 use crate::message::envelope::Content;
 use crate::protocol::op::SettleAction;
@@ -12,11 +13,16 @@ use crate::protocol::stream::MessageId;
 use crate::replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
 use crate::replication::replica::stream_cell::Side;
 use sha2::{Digest as _, Sha256};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The refusal of a try that found messages and won none.
 const CONTENDED: Refusal = Refusal::Overloaded { why: "others got every message that was found" };
+
+/// The refusal of a receiver that would have to wait.
+const CROWDED: Refusal =
+    Refusal::Overloaded { why: "you have your share of the receivers that may wait" };
 
 /// What a receiver wants.
 #[derive(Clone, Debug, Default)]
@@ -58,6 +64,9 @@ pub struct ReceivedMessage {
     pub lease_expires_ms: Option<u64>,
     /// What is left of the lease, in ms.
     pub lease_remaining_ms: Option<i32>,
+    /// The memory of the messages that were leased together, if they are large. To be held until this one
+    /// is written to the client.
+    pub memory: Option<Arc<Reservation>>,
 }
 
 impl Messaging {
@@ -103,6 +112,7 @@ impl Messaging {
         // A pause may end before the receiver listens, so a paused source is read again.
         let mut judged =
             (!reading.is_paused).then(|| Reading { stream: reading.stream.anew(), ..reading });
+        let mut place = None;
         loop {
             let mut news = Box::pin(listening.bell().notified());
             // From here on no notification is missed.
@@ -132,8 +142,8 @@ impl Messaging {
             if request.wait_seconds == 0 || self.stopping.is_cancelled() {
                 return Ok(Vec::new());
             }
-            if self.operations.waiting() > limits::RECEIVERS_WAITING_MAX {
-                return Err(Refusal::Overloaded { why: "too many receivers are waiting" });
+            if place.is_none() {
+                place = Some(self.waits.take(by.user).ok_or(CROWDED)?);
             }
             idle();
             tokio::select! {
@@ -198,6 +208,8 @@ impl Messaging {
                 why: "the leases ran out before they were handed out",
             });
         }
+        // Before anything is settled: a refusal gives the leases back.
+        let memory = self.charge(by, &granted.deliveries)?;
         if auto_ack {
             let ack = |d: &Delivery| d.lease.item(SettleAction::Ack);
             let items = granted.deliveries.iter().map(ack).collect();
@@ -221,8 +233,21 @@ impl Messaging {
         let count = deliveries.len() as u64;
         metrics::counter!("tertulia_messages_received_total").increment(count);
         metrics::counter!("tertulia_leases_total").increment(count);
-        let out = |delivery| self.received(reading, delivery, auto_ack);
+        let out = |delivery| ReceivedMessage {
+            memory: memory.clone(),
+            ..self.received(reading, delivery, auto_ack)
+        };
         Ok(deliveries.into_iter().map(out).collect())
+    }
+
+    /// Charges messages to their receiver. Small ones are covered by what the request itself is charged.
+    fn charge(&self, by: &Caller, all: &[Delivery]) -> BrokerResult<Option<Arc<Reservation>>> {
+        let bytes: usize = all.iter().map(|delivery| delivery.content.size()).sum();
+        if bytes <= limits::ANSWER_BYTES {
+            return Ok(None);
+        }
+        // Once as they are, and once as JSON.
+        Ok(Some(Arc::new(self.account(by).reserve(2 * bytes)?)))
     }
 
     fn received(&self, reading: &Reading, delivery: Delivery, auto_ack: bool) -> ReceivedMessage {
@@ -244,6 +269,7 @@ impl Messaging {
             receive_count: clamp(u64::from(lease.receive_count)),
             failure_count: clamp(u64::from(lease.failure_count)),
             fence: i64::try_from(lease.counter).unwrap_or(i64::MAX),
+            memory: None,
         }
     }
 }
@@ -276,7 +302,6 @@ mod tests {
     use crate::message::envelope::Body;
     use crate::protocol::record::Right;
     use std::collections::BTreeSet;
-    use std::sync::Arc;
 
     fn wait() -> ReceiveRequest {
         ReceiveRequest { max_messages: 1, wait_seconds: 30, ..ReceiveRequest::default() }
@@ -485,6 +510,35 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let waits = waiting(&broker, &ana).await;
         send(&broker, &ana, "anew").await;
+        assert_eq!(soon(waits).await.unwrap().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_receiver_without_memory_gets_nothing_and_loses_nothing() {
+        let broker = broker();
+        let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        send(&broker, &ana, &"x".repeat(100_000)).await;
+        let unread = broker.messages.account(&ana).reserve(limits::USERS_BYTES_MAX / 2).unwrap();
+        let take =
+            || broker.messages.receive(&ana, q, ReceiveRequest { auto_ack: true, ..wait() }, || {});
+        assert_eq!(take().await.unwrap_err(), crate::base::memory::MemoryFull.into());
+        drop(unread);
+        let got = take().await.unwrap();
+        assert_eq!((got.len(), got[0].receive_count), (1, 1));
+        assert!(broker.memory.taken() >= 100_000, "the message is charged until it is dropped");
+    }
+
+    #[tokio::test]
+    async fn a_user_with_its_share_of_the_waits_keeps_no_other_from_waiting() {
+        let broker = broker();
+        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        let _taken: Vec<_> = std::iter::from_fn(|| broker.messages.waits.take(ana.user)).collect();
+        let refused = broker.messages.receive(&ana, Source::Queue("q"), wait(), || {}).await;
+        assert_eq!(refused.unwrap_err(), CROWDED);
+        let waits = waiting(&broker, &root).await;
+        send(&broker, &ana, "hello").await;
         assert_eq!(soon(waits).await.unwrap().len(), 1);
     }
 }

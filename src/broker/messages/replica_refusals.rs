@@ -63,9 +63,9 @@ impl Messaging {
             op::ReplicaRefusal::TooManyKeys => {
                 Refusal::Quota { what: "remembered keys", limit: limits::IDENTITIES_MAX }
             }
-            op::ReplicaRefusal::TooManyMarks => {
-                Refusal::Overloaded { why: "too many messages wait with a time or a group" }
-            }
+            op::ReplicaRefusal::TooManyMarks => Refusal::Overloaded {
+                why: "the owner has its share of the messages that wait with a time or a group",
+            },
             op::ReplicaRefusal::StaleSet => {
                 Refusal::Overloaded { why: "the subscriptions keep changing" }
             }

@@ -131,6 +131,7 @@ impl Messaging {
         let intake = Intake::of_queue(queue_name(queue)?, record.generation, value);
         let stream = self.objects.stream_of(&record, value)?;
         let (fits, verdicts) = self.take_in(by, &intake, messages, key)?;
+        self.charge_owner(value.owner, &fits).await?;
         let stored = if fits.is_empty() {
             Vec::new()
         } else {

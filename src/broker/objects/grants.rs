@@ -4,7 +4,7 @@
 use super::Objects;
 use super::{Object, live, name_of};
 use crate::base::limits::GRANTS_PER_OBJECT_MAX;
-use crate::broker::access::rights::{right_name, right_words};
+use crate::broker::access::rights::{require_scope, right_name, right_words};
 use crate::broker::access::users::user_in_path;
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
@@ -138,6 +138,8 @@ impl Objects {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = live::<T>(latest)?;
             self.access.require_owner(by, object)?;
+            // An API key gives on only the rights that it has.
+            grant.rights.iter().try_for_each(|right| require_scope(by, *right))?;
             let grantee = self.grantee(&grant.grantee_name)?;
             let mut next = self.without_dead_grants(object);
             next.grants_mut().insert(grantee, grant.clone());

@@ -30,7 +30,8 @@ impl Objects {
     /// Deletes a user with its sessions, API keys, subscriptions and (as they name its id) grants.
     ///
     /// # Errors
-    /// `Forbidden` (also for the last administrator), `UserNotFound`, `StillOwns`, `Invalid`,
+    /// `Forbidden` (also for the last administrator, and for a transfer by a user who is none),
+    /// `UserNotFound`, `StillOwns`, `Invalid`,
     /// `Quota` of the new owner, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_user(
         &self,
@@ -55,6 +56,8 @@ impl Objects {
         self.access.require_another_admin(user)?;
         self.decide_deletions_of(user.id).await?;
         if let Owned::Transfer(to) = &owned {
+            // The queues would count against the heir's quotas, and their dead letters go to its queues.
+            self.access.require_admin(by)?;
             self.heir(user.id, to).await?;
         }
         let gives_up = owned != Owned::Refuse && self.count_known(user.id) > 0;

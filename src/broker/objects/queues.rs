@@ -40,6 +40,7 @@ impl Objects {
         };
         let draft = |before: Option<&Arc<Record>>| {
             self.check_dead_letter_queue(&name, by.user, dead_letter)?;
+            self.require_send(by, dead_letter)?;
             self.new_queue(by, &given, before)
         };
         let (key, related) = (queue_key(&name), named_queue(dead_letter));
@@ -94,6 +95,9 @@ impl Objects {
             let config = change.over(queue.config.clone());
             change.check_result(&config)?;
             self.check_dead_letter_queue(&name, queue.owner, change.dead_letter.as_deref())?;
+            if config.dead_letter != queue.config.dead_letter {
+                self.require_send(by, config.dead_letter.as_deref())?;
+            }
             changed = config != queue.config;
             if !changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
@@ -135,6 +139,15 @@ impl Objects {
         refuse("dead letters would go on from queue to queue too often")
     }
 
+    /// Refuses a caller that names a queue for dead letters and may not send there: it could send by letting
+    /// messages die [G6].
+    pub(super) fn require_send(&self, by: &Caller, dead_letter: Option<&str>) -> BrokerResult<()> {
+        let name = dead_letter.and_then(|name| QueueName::parse(name).ok());
+        let record = name.and_then(|name| self.catalog.queue(&name));
+        let queue = record.as_ref().and_then(|record| record.queue());
+        queue.map_or(Ok(()), |queue| self.access.require(by, queue, Right::Send))
+    }
+
     /// Wakes the receivers that wait at this node, and the upkeep worker: new settings may release
     /// messages.
     pub(in crate::broker) async fn look_again(&self, stream: Generation, reader: SubscriptionId) {
@@ -154,6 +167,7 @@ impl Objects {
         if self.catalog.count_queues_of(by.user) >= QUEUES_PER_USER_MAX {
             return Err(Refusal::Quota { what: "queues", limit: QUEUES_PER_USER_MAX });
         }
+        self.access.allow_another_queue(by.user)?;
         let config = given.over(DEFAULTS);
         given.check_result(&config)?;
         let rng = &*self.rng;

@@ -200,7 +200,7 @@ impl Objects {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             if config.dead_letter != subscription.config.dead_letter {
-                self.require_dead_letter(subscription.owner, config.dead_letter.as_deref())?;
+                self.require_dead_letter(by, subscription.owner, config.dead_letter.as_deref())?;
             }
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
@@ -335,7 +335,7 @@ impl Objects {
             None => None,
         };
         let config = given.over(&DEFAULTS)?;
-        self.require_dead_letter(by.user, config.dead_letter.as_deref())?;
+        self.require_dead_letter(by, by.user, config.dead_letter.as_deref())?;
         let count = self.catalog.count_subscriptions_of(topic_record.generation);
         if count >= SUBSCRIPTIONS_PER_TOPIC_MAX {
             let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
@@ -368,13 +368,19 @@ impl Objects {
         Ok(Target { name: name.to_owned(), generation: record.generation })
     }
 
-    /// Checks that the dead-letter queue belongs to the subscription's creator.
-    fn require_dead_letter(&self, owner: UserId, name: Option<&str>) -> BrokerResult<()> {
+    /// Checks that the dead-letter queue belongs to the subscription's creator, and that the caller may send
+    /// there.
+    fn require_dead_letter(
+        &self,
+        by: &Caller,
+        owner: UserId,
+        name: Option<&str>,
+    ) -> BrokerResult<()> {
         let Some(name) = name else { return Ok(()) };
         let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
         let queue = record.as_ref().and_then(|record| record.queue());
-        if queue.is_some_and(|queue| queue.owner == owner) {
-            return Ok(());
+        if let Some(queue) = queue.filter(|queue| queue.owner == owner) {
+            return self.access.require(by, queue, Right::Send);
         }
         let message = "it must name a queue that the subscription's creator owns";
         Err(Refusal::invalid("dead_letter", "unknown", message))

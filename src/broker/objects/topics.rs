@@ -150,6 +150,7 @@ impl Objects {
         if self.catalog.count_topics_of(by.user) >= TOPICS_PER_USER_MAX {
             return Err(Refusal::Quota { what: "topics", limit: TOPICS_PER_USER_MAX });
         }
+        self.access.allow_another_queue(by.user)?;
         let rng = &*self.rng;
         let (generation, now_ms) = (Generation::random(rng), self.clock.wall_ms());
         let topic = Topic {

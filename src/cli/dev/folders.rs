@@ -67,7 +67,7 @@ pub(super) fn make(
         fill(node, at, count, port, &secret)?;
     }
     let name = Settings::default().cluster.name;
-    let ca = ClientCa::derive(&Keys::derive(&secret, &name), &name).pem();
+    let ca = ClientCa::derive(&Keys::derive(&secret, &name), &name, &Default::default()).pem();
     folder::replace(&dir.join(folder::CA), ca.as_bytes(), 0o644)?;
     Ok(nodes)
 }

@@ -18,7 +18,8 @@ const COLUMNS: &[Column] = &[
     ("DISABLED", "/disabled"),
     ("CREATED", "/created_at"),
 ];
-const FIELDS: &[&str] = &["username", "roles", "disabled", "created_at", "updated_at"];
+const FIELDS: &[&str] =
+    &["username", "roles", "disabled", "quotas", "usage", "created_at", "updated_at"];
 
 /// What becomes of what a deleted user owns.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -27,13 +28,13 @@ pub(super) enum Owned {
     Refuse,
     /// It is deleted with the user
     Delete,
-    /// It goes to --new-owner
+    /// It goes to --new-owner (administrators)
     Transfer,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UserVerb {
-    /// Register a user; the first one of a broker becomes its administrator
+    /// Register a user; the first one on the broker's own machine becomes its administrator
     #[command(
         after_help = "Without --password-file and TERTULIA_PASSWORD the password is asked for."
     )]
@@ -43,6 +44,9 @@ pub(super) enum UserVerb {
         /// A file with the password; `-` reads it from standard input [env: TERTULIA_PASSWORD]
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
+        /// The file setup-token of a node's data folder: makes the first administrator from anywhere
+        #[arg(long, value_name = "FILE")]
+        setup_token_file: Option<PathBuf>,
     },
     /// List all users (administrators)
     List {
@@ -55,7 +59,7 @@ pub(super) enum UserVerb {
         #[arg(value_parser = name, default_value = "me", hide_default_value = true)]
         name: String,
     },
-    /// Change your password; the other sessions of yours end
+    /// Change your password; your other sessions and your API keys end
     #[command(after_help = "What is in no file is asked for.")]
     Password(Passwords),
     /// Change what a user is (administrators)
@@ -68,6 +72,8 @@ pub(super) enum UserVerb {
         /// Whether the user may no longer log in, nor use any session or API key
         #[arg(long, value_name = "BOOL")]
         disabled: Option<bool>,
+        #[command(flatten)]
+        quotas: Quotas,
     },
     /// Delete a user
     Delete {
@@ -91,6 +97,35 @@ pub(super) struct Passwords {
     /// A file with the new one
     #[arg(long, value_name = "FILE")]
     new_file: Option<PathBuf>,
+    /// Your API keys stay valid
+    #[arg(long)]
+    keep_api_keys: bool,
+}
+
+#[derive(Debug, Args, serde::Serialize)]
+#[command(next_help_heading = "Quotas (0 removes one)")]
+pub(super) struct Quotas {
+    /// Messages in all queues and topics that the user owns
+    #[arg(long = "max-messages", value_name = "N")]
+    messages: Option<u64>,
+    /// Bytes of these messages
+    #[arg(long = "max-bytes", value_name = "N")]
+    bytes: Option<u64>,
+    /// Queues and topics that the user owns
+    #[arg(long = "max-queues", value_name = "N")]
+    queues: Option<u64>,
+    /// Requests in a second, at each node
+    #[arg(long = "max-requests-per-second", value_name = "N")]
+    requests_per_second: Option<u64>,
+}
+
+impl Quotas {
+    /// Those that were given, as the API takes them; `None`: none was.
+    fn given(&self) -> Option<Value> {
+        let Value::Object(mut given) = json!(self) else { return None };
+        given.retain(|_, value| !value.is_null());
+        (!given.is_empty()).then_some(Value::Object(given))
+    }
 }
 
 impl Passwords {
@@ -104,7 +139,7 @@ impl Passwords {
             Some(file) => secret_of(&file)?,
             None => typed_twice("The new one: ")?,
         };
-        let change = json!({ "password": *new, "current_password": *current });
+        let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
         let words = "your password is changed".to_owned();
         // A second time the password until now would be another.
         let order = Order::done(Method::PATCH, format!("/v1/users/{user}"), words);
@@ -120,7 +155,7 @@ impl UserVerb {
                 let (_, me) = broker.ask_json(Method::GET, "/v1/users/me", None, true).await?;
                 passwords.order(me["username"].as_str().unwrap_or_default())?
             }
-            Self::Create { name, password_file } => {
+            Self::Create { name, password_file, setup_token_file } => {
                 let password = match secret_in(password_file.as_deref(), PASSWORD_VARIABLE)? {
                     Some(password) => password,
                     None => typed_twice(&format!("Password for {name}: "))?,
@@ -131,21 +166,27 @@ impl UserVerb {
                     let role = if admin { ", as administrator" } else { "" };
                     format!("{name} is registered{role}\n  log in: tertulia login {name}\n")
                 };
-                Order::new(Method::POST, "/v1/users".to_owned(), show)
-                    .with(json!({ "username": name, "password": *password }))
+                let mut user = json!({ "username": name, "password": *password });
+                if let Some(file) = setup_token_file {
+                    user["setup_token"] = json!(*secret_of(&file)?);
+                }
+                Order::new(Method::POST, "/v1/users".to_owned(), show).with(user)
             }
             Self::List { prefix } => {
                 let path = format!("/v1/users{}", query(&[("prefix", prefix.as_deref())]));
                 Order::list(&path, COLUMNS)
             }
             Self::Show { name } => Order::show(at(&name), FIELDS),
-            Self::Update { name, admin, disabled } => {
+            Self::Update { name, admin, disabled, quotas } => {
                 let mut change = json!({});
                 if let Some(admin) = admin {
                     change["roles"] = if admin { json!(["admin"]) } else { json!([]) };
                 }
                 if let Some(disabled) = disabled {
                     change["disabled"] = json!(disabled);
+                }
+                if let Some(quotas) = quotas.given() {
+                    change["quotas"] = quotas;
                 }
                 Order::done(Method::PATCH, at(&name), format!("{name} is changed")).with(change)
             }

@@ -22,6 +22,9 @@ fn alice() -> (RecordKey, Arc<Record>) {
         updated_ms: 1,
         sessions_epoch: 0,
         spared: None,
+        keys_epoch: 0,
+        is_trusted: true,
+        quotas: Default::default(),
     };
     let (generation, value) = (Generation([1; 16]), Value::User(user));
     let record = Record { generation, version: 1, state: State::Live, value };

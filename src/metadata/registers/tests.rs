@@ -49,6 +49,9 @@ fn user(id: u8, admin: bool) -> Value {
         updated_ms: 1,
         sessions_epoch: 4,
         spared: None,
+        keys_epoch: 0,
+        is_trusted: true,
+        quotas: Default::default(),
     })
 }
 
@@ -129,6 +132,7 @@ fn api_key(owner: u8, expires_ms: Option<u64>) -> Value {
         created_ms: 1,
         expires_ms,
         scopes: None,
+        epoch: 0,
     })
 }
 

@@ -47,7 +47,6 @@ pub use repair::{Repaired, Summary};
 pub use sizes::Sizes;
 pub use store::Bounds;
 
-use super::filter::matches;
 use super::lease::{Attempt, Rules};
 use super::op::{Change, Closes, ReplicaRefusal, Seal};
 use super::record::Filter;
@@ -56,7 +55,6 @@ use crate::base::ids::{Boot, NodeId, SubscriptionId};
 use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::message::envelope::Content;
 use known_keys::{Denied, Identities};
 use reader::Reader;
 use repair::fnv;
@@ -97,15 +95,6 @@ impl SubscriptionSet {
     #[must_use]
     pub fn mark(&self) -> SetMark {
         (self.version, fnv(&postcard::to_stdvec(self).expect("a set always encodes")))
-    }
-
-    /// The readers that want a message.
-    #[must_use]
-    pub fn matched(&self, content: &Content) -> Vec<SubscriptionId> {
-        let wants = |(id, filter): (&SubscriptionId, &Filter)| {
-            matches(filter, content.routing_key.as_deref(), &content.attributes).then_some(*id)
-        };
-        self.filters.iter().filter_map(wants).collect()
     }
 }
 

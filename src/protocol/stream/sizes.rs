@@ -45,7 +45,8 @@ impl Sizes {
     }
 
     /// Bytes of a message; 0 when it is not here.
-    pub(super) fn get(&self, dot: Dot) -> u32 {
+    #[must_use]
+    pub fn get(&self, dot: Dot) -> u32 {
         match (Self::slot(dot), dot) {
             (Some((block, index)), _) => self.blocks.get(&block).map_or(0, |b| b.sizes[index]),
             (None, Dot::Keyed(id)) => self.keyed.get(&id).copied().unwrap_or(0),

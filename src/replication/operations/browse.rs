@@ -42,7 +42,7 @@ pub struct Stats {
 }
 
 /// What a stream keeps for all its readers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// Messages, each once.
     pub messages: u64,
@@ -238,6 +238,22 @@ impl Operations {
     /// # Errors
     /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
     pub async fn kept(&self, stream: &StreamRef) -> Result<Totals, ReplicaRefusal> {
+        let Route::There(nodes) = self.coordinator.to_replica(stream) else {
+            return self.kept_here(stream).await;
+        };
+        match self
+            .hand_on_repeatable(nodes, stream.deadline, Forwarded::Kept(stream.target()))
+            .await?
+        {
+            Forwardee::Kept(totals) => Ok(totals),
+            _ => Err(ReplicaRefusal::Overloaded),
+        }
+    }
+
+    pub(in crate::replication) async fn kept_here(
+        &self,
+        stream: &StreamRef,
+    ) -> Result<Totals, ReplicaRefusal> {
         let cell = self.replica.cell(stream.generation).await?;
         Ok(cell.decide(|state| Totals {
             messages: state.count(),

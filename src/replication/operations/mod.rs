@@ -22,16 +22,17 @@ pub mod wire;
 use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
+use crate::base::limits::LARGE_READS_BYTES_MAX;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use tokio::sync::Semaphore;
 
 /// Runs what clients ask for.
 pub struct Operations {
     pub(super) coordinator: Arc<Coordinator>,
     pub(super) replica: Arc<Replica>,
     repairer: Arc<Repairer>,
-    /// Receivers that listen, all streams together.
-    listeners: AtomicUsize,
+    /// A permit for each byte of large messages that may be on its way from the disk.
+    large_reads: Arc<Semaphore>,
 }
 
 impl Operations {
@@ -40,7 +41,7 @@ impl Operations {
             coordinator: coordinator.clone(),
             replica: coordinator.replica().clone(),
             repairer: repairer.clone(),
-            listeners: AtomicUsize::new(0),
+            large_reads: Arc::new(Semaphore::new(LARGE_READS_BYTES_MAX)),
         })
     }
 }

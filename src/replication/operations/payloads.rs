@@ -3,12 +3,14 @@
 
 use super::Operations;
 use super::receive::{Picked, Wanted};
+use crate::base::limits::{LARGE_READS_BYTES_MAX, SMALL_READ_BYTES_MAX};
 use crate::base::seams::blocking;
 use crate::message::envelope::{Content, Kept};
 use crate::protocol::stream::Place;
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::scan;
 use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
 
 impl Operations {
     /// Opens what was picked, from memory or from the disk. What does not open is a hole: it is
@@ -75,6 +77,7 @@ impl Operations {
         if places.is_empty() {
             return Vec::new();
         }
+        let turn = self.turn_to_read(stream, &places, bytes_max).await;
         let (store, generation) = (self.replica.store().clone(), stream.generation);
         if store.barrier().await.is_err() {
             return Vec::new();
@@ -98,9 +101,29 @@ impl Operations {
                     }
                 });
             }
-            found
+            // The turn goes along with the work, which runs on if the caller leaves.
+            (found, turn)
         };
-        blocking(&**self.replica.spawn(), read).await
+        blocking(&**self.replica.spawn(), read).await.0
+    }
+
+    /// Waits until large messages may be read. They are charged to a client only once they are open, so the
+    /// reads before that need a bound of their own. `None`: the read is small, and waits for no other.
+    async fn turn_to_read(
+        &self,
+        stream: &StreamRef,
+        places: &[Place],
+        bytes_max: usize,
+    ) -> Option<OwnedSemaphorePermit> {
+        let bytes = self.replica.loaded_cell(stream.generation)?.decide(|state| {
+            let sizes = places.iter().map(|place| state.sizes().get(place.1) as usize);
+            sizes.fold(0, |sum, size| if sum < bytes_max { sum + size } else { sum })
+        });
+        if bytes <= SMALL_READ_BYTES_MAX {
+            return None;
+        }
+        let permits = u32::try_from(bytes.min(LARGE_READS_BYTES_MAX)).ok()?;
+        self.large_reads.clone().acquire_many_owned(permits).await.ok()
     }
 }
 

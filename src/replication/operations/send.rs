@@ -3,7 +3,7 @@
 use super::Operations;
 use crate::base::clock::Clock;
 use crate::base::hlc::Hlc;
-use crate::base::ids::{NodeId, SubscriptionId, UserId};
+use crate::base::ids::{NodeId, UserId};
 use crate::base::rules::{Rule, rule_on};
 use crate::crdt::dot::Dot;
 use crate::message::envelope::{Content, Envelope, GroupHash, Header, Original};
@@ -276,7 +276,7 @@ impl Operations {
     > {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
-        if messages.iter().any(Outgoing::has_mark) && !replica.has_room_for_marks() {
+        if messages.iter().any(Outgoing::has_mark) && !cell.has_room_for_marks() {
             return Err(ReplicaRefusal::TooManyMarks);
         }
         let is_topic =
@@ -285,14 +285,17 @@ impl Operations {
         if is_topic && is_keyed && !self.confirm_set(stream, &cell).await {
             return Err(ReplicaRefusal::Overloaded);
         }
+        let (set_version, matched) = match is_topic.then(|| cell.routes()) {
+            Some(routes) => {
+                let contents = messages.iter().map(|message| &message.content).collect();
+                (routes.set().version, routes.matched(contents).await)
+            }
+            None => (0, vec![Vec::new(); messages.len()]),
+        };
         let plain: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plain.iter().map(|p| p.len() + ROW_BYTES).sum();
         let dots: Vec<Option<Dot>> = messages.iter().map(|m| m.named).collect();
         let admission = replica.admit(WriteClass::Growth, bytes)?;
-        let set = is_topic.then(|| cell.decide(|state| state.set().clone()));
-        let set_version = set.as_ref().map_or(0, |set| set.version);
-        let wanted = |m: &Outgoing| set.as_ref().map_or_else(Vec::new, |s| s.matched(&m.content));
-        let matched: Vec<Vec<SubscriptionId>> = messages.iter().map(wanted).collect();
         let (op, votes, ticket) =
             replica.originate(&cell, stream.header(), admission, &dots, |i, dot, hlc| {
                 let matched = matched[i].clone();

@@ -8,7 +8,7 @@ use crate::base::ids::{NodeId, SubscriptionId};
 use crate::base::limits::RECEIVE_BYTES_MAX;
 use crate::base::rules::{Rule, rule_on};
 use crate::message::envelope::Content;
-use crate::protocol::filter::matches;
+use crate::protocol::filter::{KnownKeys, Matcher};
 use crate::protocol::op::{ReplicaRefusal, Request, SubscriptionOp};
 use crate::protocol::record::Filter;
 use crate::protocol::stream::{Place, SubscriptionSet};
@@ -118,8 +118,9 @@ impl Operations {
         places: &[Place],
         found: Vec<Found>,
     ) -> Result<(Vec<Place>, usize), ReplicaRefusal> {
-        let wants = |content: &Content| {
-            matches(filter, content.routing_key.as_deref(), &content.attributes)
+        let matcher = Matcher::new([filter]);
+        let wants = |Content { routing_key, attributes, .. }: &Content| {
+            !matcher.passed(routing_key.as_deref(), attributes, &mut KnownKeys::new()).is_empty()
         };
         // What is damaged here is noted as a hole, which repair fills before the next try if a replica that
         // answers has the message. One that is still a hole then is left out.

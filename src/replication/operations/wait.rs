@@ -49,7 +49,6 @@ impl Listening {
 impl Drop for Listening {
     fn drop(&mut self) {
         self.bell.waiting.fetch_sub(1, Ordering::Relaxed);
-        self.operations.listeners.fetch_sub(1, Ordering::Relaxed);
         // The bell may have rung for this receiver, which leaves: another one that waits is woken in its
         // place.
         if let Some(cell) = &self.cell {
@@ -84,7 +83,6 @@ impl Operations {
             }
         };
         bell.waiting.fetch_add(1, Ordering::Relaxed);
-        self.listeners.fetch_add(1, Ordering::Relaxed);
         metrics::gauge!("tertulia_receivers_waiting").increment(1.0);
         let operations = self.clone();
         Ok(Listening { cell, reader, side, bell, operations, _watch: watch })
@@ -121,11 +119,5 @@ impl Operations {
                 () = end.cancelled() => {}
             }
         }));
-    }
-
-    /// How many receivers listen.
-    #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.listeners.load(Ordering::Relaxed)
     }
 }

@@ -47,6 +47,8 @@ pub enum Forwarded {
     Stats(Target, SubscriptionId),
     /// Give a new reader what is still kept and what it wants.
     Adopt(Target, SubscriptionId, Filter),
+    /// Count what is kept for all readers.
+    Kept(Target),
 }
 
 impl Forwarded {
@@ -81,6 +83,8 @@ pub enum Forwardee {
     Counted(Stats),
     /// The new reader has its messages; whether there were any.
     Adopted(bool),
+    /// What is kept.
+    Kept(super::browse::Totals),
 }
 
 impl StreamRef {

@@ -77,7 +77,8 @@ impl Replica {
         let (stream, now_ms) = self.read(generation).await?;
         let unswept = !stream.unswept().is_empty();
         let (budget, left_over) = (self.budget.clone(), self.left_over().clone());
-        let cell = Arc::new(StreamCell::new(generation, stream, budget, left_over));
+        let owner = settings::owner(self.catalog(), generation);
+        let cell = Arc::new(StreamCell::new(generation, owner, stream, budget, left_over));
         if unswept {
             cell.note_left_over();
         }

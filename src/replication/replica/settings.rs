@@ -1,6 +1,6 @@
 //! What the settings of a stream mean to the protocol, read from its record.
 
-use crate::base::ids::{Generation, SubscriptionId};
+use crate::base::ids::{Generation, SubscriptionId, UserId};
 use crate::base::limits;
 use crate::base::rules::{Rule, rule_on};
 use crate::metadata::Catalog;
@@ -52,6 +52,15 @@ fn bounds(dedup_seconds: i32, max_bytes: i64) -> Bounds {
         dedup_ms: ms(dedup_seconds),
         bytes_max: u64::try_from(max_bytes).unwrap_or(0),
         keys_max: limits::IDENTITIES_MAX,
+    }
+}
+
+/// The owner of a stream, by its record. Streams without a record share an id that no user has.
+pub(super) fn owner(catalog: &Catalog, generation: Generation) -> UserId {
+    match catalog.stream_by_generation(generation).as_ref().map(|(_, record)| &record.value) {
+        Some(Value::Queue(queue)) => queue.owner,
+        Some(Value::Topic(topic)) => topic.owner,
+        _ => UserId([0; 16]),
     }
 }
 

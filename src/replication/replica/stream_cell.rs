@@ -2,8 +2,10 @@
 
 use super::closings::Closings;
 use super::missed::Missed;
-use crate::base::ids::{Generation, SubscriptionId};
+use super::routes::Routes;
+use crate::base::ids::{Generation, SubscriptionId, UserId};
 use crate::base::limits::{self, OPERATION_TIME};
+use crate::base::shares::Ledger;
 use crate::crdt::context::DotSet;
 use crate::protocol::stream::{Place, Stream};
 use serde::{Deserialize, Serialize};
@@ -14,12 +16,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// What all streams together keep in memory, to bound and to measure it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct MemoryBudget {
     payload_bytes: AtomicUsize,
-    marks: AtomicUsize,
+    /// By the owners of the streams.
+    marks: Mutex<Ledger<UserId>>,
     holes: AtomicUsize,
     keys: AtomicUsize,
+}
+
+impl Default for MemoryBudget {
+    fn default() -> Self {
+        let [payload_bytes, holes, keys] = Default::default();
+        Self { payload_bytes, marks: Mutex::new(Ledger::new(limits::MARKS_MAX)), holes, keys }
+    }
 }
 
 /// The share of one stream: bytes of payloads, marks, holes, and remembered keys.
@@ -36,10 +46,8 @@ impl MemoryBudget {
         self.payload_bytes.load(Relaxed) < limits::PAYLOAD_CACHE_BYTES_MAX
     }
 
-    /// Whether another message's times and group may be kept.
-    #[must_use]
-    pub fn has_room_for_marks(&self) -> bool {
-        self.marks.load(Relaxed) < limits::MARKS_MAX
+    fn marks(&self) -> MutexGuard<'_, Ledger<UserId>> {
+        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Messages that are here and do not open.
@@ -47,12 +55,14 @@ impl MemoryBudget {
         self.holes.load(Relaxed)
     }
 
-    fn account(&self, before: MemoryUse, after: MemoryUse) {
+    fn account(&self, owner: UserId, before: MemoryUse, after: MemoryUse) {
         if let Some(used) = shift(&self.payload_bytes, before.0, after.0) {
             metrics::gauge!("tertulia_payload_cache_bytes").set(used);
         }
-        if let Some(used) = shift(&self.marks, before.1, after.1) {
-            metrics::gauge!("tertulia_marks").set(used);
+        if before.1 != after.1 {
+            let mut marks = self.marks();
+            marks.resize(owner, before.1, after.1);
+            metrics::gauge!("tertulia_marks").set(marks.total() as f64);
         }
         if let Some(used) = shift(&self.holes, before.2, after.2) {
             metrics::gauge!("tertulia_holes").set(used);
@@ -149,6 +159,8 @@ impl Bell {
 pub struct StreamCell {
     /// The stream.
     pub generation: Generation,
+    /// The stream's owner when it was loaded: its marks count against that user's share.
+    owner: UserId,
     /// Held for the time of one decision and never over an await; commits are queued under it, so
     /// their order is the order of the decisions.
     state: Mutex<Stream>,
@@ -165,6 +177,8 @@ pub struct StreamCell {
     pub(in crate::replication) burying: tokio::sync::Mutex<()>,
     /// For each new subscription, up to where this node has given it the messages that are older than it.
     adopted: Mutex<BTreeMap<SubscriptionId, Place>>,
+    /// The filters of the subscription set that the last publish was matched against.
+    routes: Mutex<Option<Arc<Routes>>>,
     /// Messages that were missing here at the last comparisons.
     pub(in crate::replication) missed: Mutex<Missed>,
     /// When its context was last made smaller.
@@ -187,14 +201,16 @@ impl StreamCell {
     #[must_use]
     pub fn new(
         generation: Generation,
+        owner: UserId,
         stream: Stream,
         budget: Arc<MemoryBudget>,
         left_over: Arc<LeftOver>,
     ) -> Self {
-        budget.account(MemoryUse::default(), memory_use(&stream));
+        budget.account(owner, MemoryUse::default(), memory_use(&stream));
         let (state, bells) = (Mutex::new(stream), Mutex::default());
         Self {
             generation,
+            owner,
             state,
             budget,
             left_over,
@@ -204,6 +220,7 @@ impl StreamCell {
             leases_learned: tokio::sync::Mutex::default(),
             burying: tokio::sync::Mutex::default(),
             adopted: Mutex::default(),
+            routes: Mutex::default(),
             missed: Mutex::default(),
             closings: Closings::default(),
             holed: Mutex::default(),
@@ -225,6 +242,20 @@ impl StreamCell {
         lasting
     }
 
+    /// The filters of the topic's subscriptions. They are compiled once for each set.
+    pub fn routes(&self) -> Arc<Routes> {
+        let set = self.decide(|stream| stream.set().clone());
+        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        routes.take_if(|routes| !Arc::ptr_eq(routes.set(), &set));
+        routes.get_or_insert_with(|| Arc::new(Routes::of(set))).clone()
+    }
+
+    /// Whether the times and the group of another message may be kept.
+    #[must_use]
+    pub fn has_room_for_marks(&self) -> bool {
+        self.budget.marks().allows(self.owner, 1)
+    }
+
     /// Whether a receiver waits for messages here.
     pub fn is_awaited(&self) -> bool {
         let bells = self.bells.lock().unwrap_or_else(PoisonError::into_inner);
@@ -238,7 +269,7 @@ impl StreamCell {
         let result = decide(&mut stream);
         let after = memory_use(&stream);
         if before != after {
-            self.budget.account(before, after);
+            self.budget.account(self.owner, before, after);
         }
         result
     }
@@ -329,6 +360,6 @@ impl StreamCell {
 impl Drop for StreamCell {
     fn drop(&mut self) {
         let used = self.decide(|stream| memory_use(stream));
-        self.budget.account(used, MemoryUse::default());
+        self.budget.account(self.owner, used, MemoryUse::default());
     }
 }

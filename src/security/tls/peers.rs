@@ -46,7 +46,8 @@ impl PeerTls {
         node: NodeId,
         rng: &dyn Rng,
     ) -> Result<Self, TlsError> {
-        let (issuer, root) = authority(&keys.node_ca, &format!("Tertulia node CA {cluster_name}"));
+        let (issuer, root) =
+            authority(&keys.node_ca, &format!("Tertulia node CA {cluster_name}"), None);
         let (leaf, key) = issue(&issuer, node, rng)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.der().clone())?;
@@ -218,7 +219,7 @@ mod tests {
     async fn f30_a_certificate_of_the_authority_for_clients_is_refused_by_nodes() {
         let keys = golden_keys();
         let node = of(&keys, 1);
-        let ca = ClientCa::derive(&keys, "prod");
+        let ca = ClientCa::derive(&keys, "prod", &Default::default());
         let issued = ca.issue(&[HOST.to_owned()], 1_800_000_000_000, &SystemRng).unwrap();
         let shown =
             Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes()).unwrap();
@@ -230,7 +231,7 @@ mod tests {
         let leaf = CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap();
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
         let mut roots = RootCertStore::empty();
-        let (_, root) = authority(&keys.node_ca, "Tertulia node CA prod");
+        let (_, root) = authority(&keys.node_ca, "Tertulia node CA prod", None);
         roots.add(root.der().clone()).unwrap();
         let guest = client_config(Arc::new(roots), leaf, key).unwrap();
         assert!(meet(Arc::new(guest), node.server_config()).await.is_err());
@@ -241,9 +242,9 @@ mod tests {
         let keys = golden_keys();
         let node = of(&keys, 1);
         let mut roots = RootCertStore::empty();
-        let ca = ClientCa::derive(&keys, "prod").pem();
+        let ca = ClientCa::derive(&keys, "prod", &Default::default()).pem();
         roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
-        let (issuer, _) = authority(&keys.node_ca, "Tertulia node CA prod");
+        let (issuer, _) = authority(&keys.node_ca, "Tertulia node CA prod", None);
         let (leaf, key) = issue(&issuer, NodeId(2), &SystemRng).unwrap();
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.to_vec()));
         let client = client_config(Arc::new(roots), leaf, key).unwrap();
@@ -256,7 +257,7 @@ mod tests {
         let keys = golden_keys();
         let node = of(&keys, 1);
         let mut roots = RootCertStore::empty();
-        let (_, root) = authority(&keys.node_ca, "Tertulia node CA prod");
+        let (_, root) = authority(&keys.node_ca, "Tertulia node CA prod", None);
         roots.add(root.der().clone()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut bare = ClientConfig::builder_with_details(provider, Arc::new(NoClock))
@@ -270,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_certificate_of_no_node_names_none() {
-        let ca = ClientCa::derive(&golden_keys(), "prod");
+        let ca = ClientCa::derive(&golden_keys(), "prod", &Default::default());
         let issued = ca.issue(&["a".to_owned()], 1_800_000_000_000, &SystemRng).unwrap();
         let leaf = CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap();
         assert_eq!(node_of(&leaf), None);

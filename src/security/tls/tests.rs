@@ -17,7 +17,7 @@ fn hosts(names: &[&str]) -> Vec<String> {
 }
 
 fn ca() -> ClientCa {
-    ClientCa::derive(&golden_keys(), "prod")
+    ClientCa::derive(&golden_keys(), "prod", &CertificateNames::parse(["example"]).unwrap())
 }
 
 fn der(pem: &str) -> CertificateDer<'static> {
@@ -70,7 +70,7 @@ fn handshake(
 fn every_node_has_the_same_authority() {
     assert_eq!(ca().pem(), ca().pem());
     let secret = ClusterSecret::parse(&format!("{}=", "A".repeat(43))).unwrap();
-    let of = |name: &str| ClientCa::derive(&Keys::derive(&secret, name), name);
+    let of = |name: &str| ClientCa::derive(&Keys::derive(&secret, name), name, &Default::default());
     assert_eq!(of("a").issuer.key().public, of("a").issuer.key().public);
     assert_ne!(of("a").issuer.key().public, of("b").issuer.key().public);
     assert_ne!(of("a").issuer.key().public, ca().issuer.key().public);
@@ -168,7 +168,7 @@ fn clients_that_trust_the_authority_accept_what_it_issues() {
     let elsewhere = handshake(&ca.pem(), &issued, "example.com", &both);
     assert!(matches!(elsewhere, Err(rustls::Error::InvalidCertificate(_))));
     let secret = ClusterSecret::generate(&SystemRng);
-    let other = ClientCa::derive(&Keys::derive(&secret, "prod"), "prod");
+    let other = ClientCa::derive(&Keys::derive(&secret, "prod"), "prod", &Default::default());
     let distrusted = handshake(&other.pem(), &issued, "localhost", &both);
     assert!(matches!(distrusted, Err(rustls::Error::InvalidCertificate(_))));
 }
@@ -227,3 +227,14 @@ fn what_cannot_serve_is_refused_with_the_reason() {
 
 const GOLDEN_CA_PUBLIC: &str = "04433d3c5035d96e9580af40741d53a0c9dd25f00ba5b69b8a750cd0b55dc0eea0b5917e7c63d236e73f385b1cedfecdb524b727e05996cccc188122237826e526";
 const GOLDEN_SCALAR: &str = "431905529c0166ce652e96b7ccca0a99679b73e19ad16947f01cf013fc632550";
+
+/// Whoever has the cluster's secret can issue these, and no client accepts them.
+#[test]
+fn the_authority_speaks_for_no_host_outside_its_names() {
+    let ca = ca();
+    for (host, is_valid) in [("a.example", true), ("www.bank.test", false), ("192.0.2.1", false)] {
+        let issued = ca.issue(&hosts(&[host]), SystemClock.wall_ms(), &SystemRng).unwrap();
+        let shaken = handshake(&ca.pem(), &issued, host, &[&rustls::version::TLS13]);
+        assert_eq!(shaken.is_ok(), is_valid, "{host}: {shaken:?}");
+    }
+}

@@ -2,7 +2,7 @@
 
 use super::within;
 use std::collections::BTreeMap;
-use tertulia::protocol::filter::matches;
+use tertulia::protocol::filter::{KnownKeys, Matcher};
 use tertulia::protocol::record::Filter;
 
 /// The input is a record's bytes; or lines: a pattern, a routing key, then attributes like `k=v`,
@@ -33,7 +33,9 @@ pub fn laws(input: &[u8]) {
     }
     let has_all = filter.attributes.iter().all(|(name, value)| given.get(name) == Some(value));
     let expected = has_all && fits(pattern, key.unwrap_or_default());
-    assert_eq!(matches(&filter, key, &given), expected);
+    // Each distinct word and attribute takes a node of a tree.
+    let matcher = within(256 * input.len() + 4_096, || Matcher::new([&filter]));
+    assert_eq!(matcher.passed(key, &given, &mut KnownKeys::new()) == [0], expected);
 }
 
 /// What patterns mean, by a table: whether the pattern so far stands for the first words of the

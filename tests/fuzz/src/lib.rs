@@ -5,6 +5,7 @@
 //! ones at every run.
 #![allow(clippy::unwrap_used)]
 
+mod bodies;
 mod config;
 mod cursors;
 mod filters;
@@ -22,7 +23,8 @@ use tertulia::security::{ClusterSecret, Keys};
 type Laws = fn(&[u8]);
 
 /// What reads, and its laws.
-pub const READERS: [(&str, Laws); 8] = [
+pub const READERS: [(&str, Laws); 9] = [
+    ("bodies", bodies::laws),
     ("config", config::laws),
     ("cursors", cursors::laws),
     ("filters", filters::laws),

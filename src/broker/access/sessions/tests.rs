@@ -72,7 +72,7 @@ async fn every_refused_login_costs_one_scrypt_and_says_the_same() {
 }
 
 #[tokio::test]
-async fn a_name_fails_10_times_a_minute_known_or_not() {
+async fn a_name_fails_10_times_a_minute_at_an_address_known_or_not() {
     let (broker, clock) = broker_and_clock();
     user(&broker, "ana").await;
     for name in ["ana", "nobody"] {
@@ -80,14 +80,14 @@ async fn a_name_fails_10_times_a_minute_known_or_not() {
             let refused = if n % 2 == 0 {
                 fail(&broker, name, HERE).await
             } else {
-                broker.access.authenticate_basic(name, "a wrong guess", THERE).await.unwrap_err()
+                broker.access.authenticate_basic(name, "a wrong guess", HERE).await.unwrap_err()
             };
             assert_eq!(refused, Refusal::BadCredentials);
         }
         let before = broker.access.passwords.hashes();
         let refused = broker.access.log_in(name, PASSWORD, 600, HERE).await.err();
         assert_eq!(refused, Some(Refusal::RateLimited { retry_after_seconds: 60 }));
-        let refused = broker.access.authenticate_basic(name, PASSWORD, THERE).await.err();
+        let refused = broker.access.authenticate_basic(name, PASSWORD, HERE).await.err();
         assert_eq!(refused, Some(Refusal::RateLimited { retry_after_seconds: 60 }));
         assert_eq!(broker.access.passwords.hashes(), before);
     }
@@ -389,6 +389,9 @@ fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
         updated_ms: 0,
         sessions_epoch: 2,
         spared: None,
+        keys_epoch: 0,
+        is_trusted: true,
+        quotas: Default::default(),
     };
     let of = |epoch| Session {
         id: SessionId([2; 16]),

@@ -59,7 +59,7 @@ async fn one_of_several_concurrent_first_users_becomes_administrator() {
 async fn a_promotion_to_first_administrator_is_finished_after_a_crash() {
     let broker = broker();
     let name = UserName::parse("ana").unwrap();
-    broker.access.create_user(&name, PASSWORD, false).await.unwrap();
+    broker.access.create_user(&name, PASSWORD, Standing::Trusted, HERE).await.unwrap();
     let ana = broker.records.catalog.user(&name).unwrap().user().unwrap().id;
     let key = RecordKey::new(Kind::FirstAdmin, Vec::new());
     broker.access.create(&key, Value::FirstAdmin(ana)).await.unwrap();
@@ -70,10 +70,13 @@ async fn a_promotion_to_first_administrator_is_finished_after_a_crash() {
 
 #[tokio::test]
 async fn the_sweep_makes_the_oldest_user_administrator_after_a_crash() {
-    let (broker, clock) =
-        broker_with(BrokerSettings { registration_open: true, admin_configured: false });
+    let (broker, clock) = broker_with(BrokerSettings {
+        registration: crate::config::Registration::Open,
+        admin_configured: false,
+    });
     for name in ["zoe", "ana"] {
-        broker.access.create_user(&UserName::parse(name).unwrap(), PASSWORD, false).await.unwrap();
+        let name = UserName::parse(name).unwrap();
+        broker.access.create_user(&name, PASSWORD, Standing::Trusted, HERE).await.unwrap();
         clock.advance_ms(1);
     }
     assert_eq!(broker.records.catalog.count_admins(), 0);
@@ -85,7 +88,8 @@ async fn the_sweep_makes_the_oldest_user_administrator_after_a_crash() {
 
 #[tokio::test]
 async fn with_a_configured_administrator_the_first_user_is_none() {
-    let settings = BrokerSettings { registration_open: true, admin_configured: true };
+    let settings =
+        BrokerSettings { registration: crate::config::Registration::Open, admin_configured: true };
     let (broker, _) = broker_with(settings);
     assert!(!user(&broker, "ana").await.admin);
     let entry = |name: &str| broker.records.catalog.user(&UserName::parse(name).unwrap()).unwrap();
@@ -141,7 +145,10 @@ async fn a_name_is_taken_once_also_at_once() {
 
 #[tokio::test]
 async fn closed_registration_is_for_administrators() {
-    let settings = BrokerSettings { registration_open: false, admin_configured: true };
+    let settings = BrokerSettings {
+        registration: crate::config::Registration::Closed,
+        admin_configured: true,
+    };
     let (broker, _) = broker_with(settings);
     broker.access.ensure_admin("root", PASSWORD).await.unwrap();
     let closed = Err(Refusal::RegistrationClosed);
@@ -398,15 +405,6 @@ async fn what_becomes_of_a_deleted_users_queues() {
     assert_eq!(broker.objects.get_queue(&root, "c").await, Err(Refusal::QueueNotFound));
 }
 
-#[test]
-fn an_ipv6_network_counts_as_one_address() {
-    let key = |text: &str| rate_key(text.parse().unwrap());
-    assert_eq!(key("2001:db8::1"), key("2001:db8::ffff:2"));
-    assert_ne!(key("2001:db8::1"), key("2001:db8:0:1::1"));
-    assert_eq!(key("::ffff:192.0.2.1"), key("192.0.2.1"));
-    assert_ne!(key("192.0.2.1"), key("192.0.2.2"));
-}
-
 /// Found by the simulation: `GET /v1/users/me` answered 404 to a caller that was deleted during the request.
 #[tokio::test]
 async fn a_deleted_caller_sees_neither_itself_nor_the_next_user_of_its_name() {
@@ -416,4 +414,40 @@ async fn a_deleted_caller_sees_neither_itself_nor_the_next_user_of_its_name() {
     assert_eq!(broker.access.get_user(&ana, "me").await.err(), Some(Refusal::Unauthenticated));
     user(&broker, "ana").await;
     assert_eq!(broker.access.get_user(&ana, "me").await.err(), Some(Refusal::Unauthenticated));
+}
+
+#[tokio::test]
+async fn from_another_machine_only_the_setup_token_makes_an_administrator_and_only_once() {
+    use crate::config::Registration::{Auto, Closed, Open};
+    for registration in [Auto, Closed, Open] {
+        let (broker, _) = broker_with(BrokerSettings { registration, admin_configured: false });
+        let access = &broker.access;
+        let register = async |token, name| {
+            let far = Origin { is_local: false, ..THERE.into() };
+            let made = access.register_with(token, None, far, name, PASSWORD).await;
+            made.map(|user| user.value.admin)
+        };
+        let stranger =
+            if registration == Open { Ok(false) } else { Err(Refusal::RegistrationClosed) };
+        assert_eq!(register(None, "eva").await, stranger);
+        access.sweep().await.unwrap();
+        assert!(access.wants_first_admin());
+        let token = access.keys.setup_token();
+        assert_eq!(register(Some(&token[1..]), "ana").await, Err(Refusal::SetupTokenRefused));
+        assert_eq!(register(Some(&token), "ana").await, Ok(true));
+        assert_eq!(register(Some(&token), "leo").await, Err(Refusal::SetupTokenRefused));
+    }
+}
+
+#[tokio::test]
+async fn of_several_that_show_the_setup_token_at_once_one_is_registered() {
+    let registration = crate::config::Registration::Closed;
+    let (broker, _) = broker_with(BrokerSettings { registration, admin_configured: false });
+    let token = broker.access.keys.setup_token();
+    let register =
+        |name| broker.access.register_with(Some(&token), None, THERE.into(), name, PASSWORD);
+    let made = join_all(["a", "b", "c", "d"].map(register)).await;
+    assert_eq!(made.iter().filter(|it| it.is_ok()).count(), 1);
+    let catalog = &broker.records.catalog;
+    assert_eq!((catalog.count_users(), catalog.count_admins()), (1, 1));
 }

@@ -261,7 +261,7 @@ async fn lists_go_on_at_their_cursor_alone() {
 
 #[tokio::test]
 async fn a_user_has_at_most_10000_queues() {
-    let (broker, _, ana, eva) = scene().await;
+    let (broker, root, ana, eva) = scene().await;
     let given = QueueChange::default();
     let (_, made) = broker.objects.put_queue(&ana, "q", given.clone()).await.unwrap();
     let queues = (1..QUEUES_PER_USER_MAX).map(|n| {
@@ -279,7 +279,7 @@ async fn a_user_has_at_most_10000_queues() {
     assert!(broker.objects.put_queue(&ana, "q", given.clone()).await.is_ok());
     broker.objects.put_queue(&eva, "more", given).await.unwrap();
     let to = crate::broker::Owned::Transfer(ana.name.clone());
-    let refused = broker.objects.delete_user(&eva, "me", to, None).await;
+    let refused = broker.objects.delete_user(&root, "eva", to, None).await;
     assert_eq!(refused, Err(Refusal::Quota { what: "queues", limit }));
 }
 

@@ -217,7 +217,9 @@ async fn deleting_a_user_deals_with_its_topics_and_subscriptions() {
     let refused = broker.objects.delete_user(&ana, "me", Owned::Refuse, None).await;
     assert_eq!(refused, Err(Refusal::StillOwns { count: 1 }));
     let to_root = Owned::Transfer(root.name.clone());
-    broker.objects.delete_user(&ana, "me", to_root, None).await.unwrap();
+    let forced = broker.objects.delete_user(&ana, "me", to_root.clone(), None).await;
+    assert_eq!(forced, Err(Refusal::Forbidden { needs: "admin" }));
+    broker.objects.delete_user(&root, "ana", to_root, None).await.unwrap();
     assert_eq!(broker.objects.get_topic(&root, "news").await.unwrap().value.owner, root.user);
     // Her subscription went with her, those of others are as they were.
     let page = broker.objects.list_subscriptions(&root, "news", None, 10).await.unwrap();

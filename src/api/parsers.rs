@@ -1,0 +1,37 @@
+//! Where bodies and frames are parsed. A large one takes tenths of a second, so it must not occupy a thread
+//! of the runtime: every other request on that thread would wait.
+
+use crate::base::limits::{LARGE_PARSES_AT_ONCE, SMALL_PARSE_BYTES_MAX};
+use crate::base::seams::{Spawn, blocking};
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// The threads that parse large inputs.
+pub struct Parsers {
+    spawn: Arc<dyn Spawn>,
+    turns: Arc<Semaphore>,
+}
+
+impl Parsers {
+    pub(super) fn new(spawn: Arc<dyn Spawn>) -> Self {
+        Self { spawn, turns: Arc::new(Semaphore::new(LARGE_PARSES_AT_ONCE)) }
+    }
+
+    /// Runs `parse` over an input of so many bytes: a small one at once, a large one on another thread.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        parse: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        if bytes <= SMALL_PARSE_BYTES_MAX {
+            return parse();
+        }
+        let turn = self.turns.clone().acquire_owned().await;
+        let work = move || {
+            // With the work, which goes on when its client leaves.
+            let _turn = turn;
+            parse()
+        };
+        blocking(&*self.spawn, work).await
+    }
+}

@@ -1,0 +1,150 @@
+//! Pools that many clients share, and the one rule by which none of them takes it all.
+//!
+//! The first half of a pool goes to whichever holder asks. Beyond that, a holder gets more only while it
+//! holds at most a quarter of what is free. So one holder gets half at most, each further greedy one a
+//! fifth of the rest, and a modest one still finds room. Switches share their buffers in this way (dynamic
+//! thresholds, Choudhury and Hahne, 1998).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Whether a holder that has `held` of a pool gets `more`, when `total` of its `capacity` is taken.
+#[must_use]
+pub fn is_fair(capacity: usize, total: usize, held: usize, more: usize) -> bool {
+    let free = capacity.saturating_sub(total);
+    total.saturating_add(more) <= capacity / 2 || held.saturating_add(more) <= free.div_ceil(4)
+}
+
+/// The address by which a client's share is counted. An IPv6 client has a whole /64, which counts as one.
+#[must_use]
+pub fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(v6) => IpAddr::V6((u128::from(v6) & !u128::from(u64::MAX)).into()),
+        v4 => v4,
+    }
+}
+
+/// How much of a pool each holder has.
+#[derive(Debug)]
+pub struct Ledger<K> {
+    capacity: usize,
+    /// The sum of `held`.
+    total: usize,
+    /// Holders that have nothing are left out.
+    held: BTreeMap<K, usize>,
+}
+
+impl<K: Ord + Copy> Ledger<K> {
+    /// A pool of which nothing is taken.
+    #[must_use]
+    pub fn new(capacity: usize) -> Self {
+        Self { capacity, total: 0, held: BTreeMap::new() }
+    }
+
+    /// What all holders have together.
+    #[must_use]
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    /// Whether a holder may take so much more.
+    #[must_use]
+    pub fn allows(&self, holder: K, more: usize) -> bool {
+        is_fair(self.capacity, self.total, self.held.get(&holder).copied().unwrap_or(0), more)
+    }
+
+    /// Notes that a part of what a holder has changes its size, whether or not that is fair.
+    pub fn resize(&mut self, holder: K, before: usize, after: usize) {
+        let held = self.held.entry(holder).or_default();
+        *held = *held + after - before;
+        if *held == 0 {
+            self.held.remove(&holder);
+        }
+        self.total = self.total + after - before;
+    }
+}
+
+/// A pool of places. Clones are the same pool.
+#[derive(Clone, Debug)]
+pub struct Shares<K>(Arc<Mutex<Ledger<K>>>);
+
+/// One place of a pool, until it is dropped.
+#[derive(Debug)]
+pub struct Share<K: Ord + Copy> {
+    pool: Shares<K>,
+    holder: K,
+}
+
+impl<K: Ord + Copy> Shares<K> {
+    /// A pool of so many places.
+    #[must_use]
+    pub fn new(capacity: usize) -> Self {
+        Self(Arc::new(Mutex::new(Ledger::new(capacity))))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Ledger<K>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a place; `None`: the holder has its share.
+    #[must_use]
+    pub fn take(&self, holder: K) -> Option<Share<K>> {
+        let mut ledger = self.lock();
+        ledger.allows(holder, 1).then(|| {
+            ledger.resize(holder, 0, 1);
+            Share { pool: self.clone(), holder }
+        })
+    }
+}
+
+impl<K: Ord + Copy> Drop for Share<K> {
+    fn drop(&mut self) {
+        self.pool.lock().resize(self.holder, 1, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn one_holder_gets_half_and_each_further_one_a_fifth_of_the_rest() {
+        let pool = Shares::new(10_000);
+        let all = |holder: u8| std::iter::from_fn(|| pool.take(holder)).collect::<Vec<_>>();
+        let held: Vec<_> = (0..20).map(all).collect();
+        let counts: Vec<usize> = held.iter().map(Vec::len).collect();
+        assert_eq!(counts[..4], [5_000, 1_000, 800, 640]);
+        assert!(pool.take(20).is_some(), "twenty greedy holders leave room");
+        drop(held);
+        let ledger = pool.lock();
+        assert_eq!((ledger.total, ledger.held.len()), (0, 0));
+    }
+
+    #[test]
+    fn an_ipv6_network_is_one_holder() {
+        let of = |text: &str| network_of(text.parse().unwrap());
+        assert_eq!(of("2001:db8::1"), of("2001:db8::ffff:2"));
+        assert_ne!(of("2001:db8::1"), of("2001:db8:0:1::1"));
+        assert_eq!(of("::ffff:192.0.2.1"), of("192.0.2.1"));
+    }
+
+    proptest! {
+        #[test]
+        fn fair_takes_never_exceed_the_pool(
+            capacity in 0usize..200,
+            takes in proptest::collection::vec((0u8..30, 1usize..60), 0..200),
+        ) {
+            let mut ledger = Ledger::new(capacity);
+            for (holder, more) in takes {
+                if ledger.allows(holder, more) {
+                    ledger.resize(holder, 0, more);
+                }
+                prop_assert!(ledger.total() <= capacity);
+                prop_assert!(ledger.held.values().all(|held| *held <= capacity.div_ceil(2)));
+            }
+        }
+    }
+}

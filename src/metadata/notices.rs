@@ -1,0 +1,21 @@
+//! Notices: small news for all members that is kept in memory only, and may be lost on its way.
+
+use super::registers::Registers;
+use super::wire::Question;
+use crate::base::limits::REGISTER_CALL_TIME;
+
+/// Is called with each notice of another member.
+pub(super) type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
+
+impl Registers {
+    /// Sends a notice to the other members, and does not wait for them.
+    pub fn notify(&self, notice: Vec<u8>) {
+        let homes = &self.homes;
+        drop(homes.ask_all(&homes.others(), &Question::Notice(notice), REGISTER_CALL_TIME));
+    }
+
+    /// Has `listener` called with the notices of other members from now on. A second listener is ignored.
+    pub fn listen(&self, listener: impl Fn(&[u8]) + Send + Sync + 'static) {
+        let _ = self.homes.listener.set(Box::new(listener));
+    }
+}

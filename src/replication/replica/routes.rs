@@ -1,0 +1,46 @@
+//! Which readers of a topic want a message.
+
+use crate::base::ids::SubscriptionId;
+use crate::message::envelope::Content;
+use crate::protocol::filter::{KnownKeys, Matcher};
+use crate::protocol::stream::SubscriptionSet;
+use std::sync::Arc;
+
+/// Filters up to which all messages of a publish are matched without letting other tasks run.
+const FILTERS_AT_ONCE_MAX: usize = 100;
+
+/// A set of subscriptions with its filters compiled.
+pub struct Routes {
+    set: Arc<SubscriptionSet>,
+    /// The readers in the order of the matcher's filters.
+    readers: Vec<SubscriptionId>,
+    matcher: Matcher,
+}
+
+impl Routes {
+    /// Compiles the filters of a set.
+    #[must_use]
+    pub fn of(set: Arc<SubscriptionSet>) -> Self {
+        let (readers, matcher) = (set.filters.keys().copied(), Matcher::new(set.filters.values()));
+        Self { readers: readers.collect(), matcher, set }
+    }
+
+    /// The set that they were compiled from.
+    #[must_use]
+    pub fn set(&self) -> &Arc<SubscriptionSet> {
+        &self.set
+    }
+
+    /// For each message, the readers that want it.
+    pub async fn matched(&self, messages: Vec<&Content>) -> Vec<Vec<SubscriptionId>> {
+        let (mut matched, mut known) = (Vec::with_capacity(messages.len()), KnownKeys::new());
+        for Content { routing_key, attributes, .. } in messages {
+            let passed = self.matcher.passed(routing_key.as_deref(), attributes, &mut known);
+            matched.push(passed.into_iter().map(|index| self.readers[index]).collect());
+            if self.readers.len() > FILTERS_AT_ONCE_MAX {
+                tokio::task::yield_now().await;
+            }
+        }
+        matched
+    }
+}

@@ -1,0 +1,45 @@
+//! Request bodies: JSON of the REST routes, and the forms and JSON of the MOM routes. No body may take more
+//! memory than a few times its size, however often a part of it is repeated.
+
+use super::within;
+use std::io::Write as _;
+use tertulia::api::body::decode;
+use tertulia::api::dto::messages::SendRequest;
+use tertulia::api::dto::settlements::SettlementRequest;
+use tertulia::api::dto::subscriptions::SubscriptionConfig;
+use tertulia::api::dto::users::UserPatch;
+use tertulia::api::legacy::{read_form, read_json, row};
+use tertulia::base::limits::PARAMETERS_MAX;
+
+/// How often the middle of an input is repeated, if the input's length is a multiple of [`LONG_EVERY`].
+const REPEATS: usize = 5_000;
+const LONG_EVERY: usize = 32;
+/// What the longest lists that a request may have take, in bytes, and the faults that it is told.
+const LISTS_BYTES: usize = 256 << 10;
+
+/// The input is a body in three lines: its beginning, a middle that is repeated, and its end. In the middle,
+/// `$` stands for the number of the repeat.
+pub fn laws(input: &[u8]) {
+    let mut lines = input.splitn(3, |byte| *byte == b'\n');
+    let [mut body, middle, end] = [(); 3].map(|()| lines.next().unwrap_or_default().to_vec());
+    for number in 0..if input.len().is_multiple_of(LONG_EVERY) { REPEATS } else { 1 } {
+        for byte in &middle {
+            match byte {
+                b'$' => write!(body, "{number}").unwrap(),
+                other => body.push(*other),
+            }
+        }
+    }
+    body.extend(end);
+    let bytes_max = 3 * body.len() + LISTS_BYTES;
+    within(bytes_max, || drop(decode::<SendRequest>(&body)));
+    within(bytes_max, || drop(decode::<SettlementRequest>(&body)));
+    within(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
+    within(bytes_max, || drop(decode::<UserPatch>(&body)));
+    let publish = row("POST", "/publishMessage").unwrap();
+    // A byte that is no text becomes three, in a buffer that doubles.
+    let form = within(2 * bytes_max, || read_form(&body));
+    for pairs in [form, within(bytes_max, || read_json(publish, &body))].into_iter().flatten() {
+        assert!(pairs.len() <= PARAMETERS_MAX);
+    }
+}
