@@ -89,7 +89,10 @@ async fn grow(growth: Growth) {
             for (what, status) in [("kept", 200), ("gone", 404)] {
                 let path = format!("queues/{what}-{name}");
                 let reply = load.call(at, Method::GET, &path, None, (None, IN_TIME)).await;
-                assert!(matches!(reply, Reply::Answer(is, _) if is == status), "{path} at {at}");
+                assert!(
+                    matches!(reply, Reply::Answer(is, _) if is == status),
+                    "{path} at {at}: {reply:?}"
+                );
             }
         }
     }

@@ -4,6 +4,7 @@ use super::check::Outcome;
 use serde_json::Value;
 
 /// The result of a request.
+#[derive(Debug)]
 pub enum Reply {
     Answer(u16, Value),
     /// The request was never sent.
