@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Back-off between two rounds, in ms: the first pause and the longest. Each is shortened at random.
 const PAUSE_MS: (u64, u64) = (8, 400);
@@ -26,6 +27,20 @@ pub(super) enum Round<T> {
     Outbid,
     /// No majority answered.
     Alone,
+}
+
+/// What a majority of a record's homes has accepted.
+#[derive(Default)]
+struct Read {
+    told: Vec<(NodeId, Accepted)>,
+    /// The greatest version that one of these homes has forgotten.
+    floor: u64,
+}
+
+/// Too few homes have answered a read.
+struct NoMajority {
+    /// Enough homes are there, but a new layout has reached only some of them. That takes a moment.
+    is_changing: bool,
 }
 
 /// What was decided.
@@ -169,10 +184,15 @@ impl Homes {
                     };
                 }
             }
-            let cut = (*self.parts.rng).u64() % (pause_ms / 2 + 1);
-            tokio::time::sleep(Duration::from_millis(pause_ms - cut)).await;
-            pause_ms = (pause_ms * 2).min(PAUSE_MS.1);
+            self.back_off(&mut pause_ms).await;
         }
+    }
+
+    /// Waits for up to `pause_ms`, and doubles it for the next time.
+    async fn back_off(&self, pause_ms: &mut u64) {
+        let cut = (*self.parts.rng).u64() % (*pause_ms / 2 + 1);
+        tokio::time::sleep(Duration::from_millis(*pause_ms - cut)).await;
+        *pause_ms = (*pause_ms * 2).min(PAUSE_MS.1);
     }
 
     /// Asks for promises until `is_enough`; returns the latest record that these homes have accepted, and
@@ -241,19 +261,29 @@ impl Homes {
     }
 
     /// Brings this node's copy of a record up to date by asking a majority of its homes: what was decided
-    /// before the call is known when it returns [R41].
+    /// before the call is known when it returns [R41]. While a new layout is on its way to the homes, it asks
+    /// again for up to [`REGISTER_TIME`].
     ///
     /// # Errors
     /// [`ChangeError::NoQuorum`] when no majority answers.
     pub(super) async fn confirm(self: &Arc<Self>, key: &RecordKey) -> Result<(), ChangeError> {
         metrics::counter!("tertulia_register_confirms_total").increment(1);
+        let (until, mut pause_ms) = (Instant::now() + REGISTER_TIME, PAUSE_MS.0);
         loop {
-            let version = self.layout_version();
-            let confirmed = self.confirm_in(key, self.view_of(key)).await;
+            let (version, view) = (self.layout_version(), self.view_of(key));
+            let before = self.parts.catalog.get(key);
+            let (confirmed, is_changing) = match self.read(key, &view).await {
+                Ok(read) => (self.take_in(key, &view, before, read).await, false),
+                Err(NoMajority { is_changing }) => (Err(ChangeError::NoQuorum), is_changing),
+            };
             // No home votes in an earlier view: after a change of the layout the new homes are asked.
-            if confirmed.is_ok() || version == self.layout_version() {
+            if confirmed.is_err() && version != self.layout_version() {
+                continue;
+            }
+            if !is_changing || Instant::now() >= until {
                 return confirmed;
             }
+            self.back_off(&mut pause_ms).await;
         }
     }
 
@@ -284,24 +314,37 @@ impl Homes {
         self.learn(vec![(key.clone(), Arc::new(free))]).await
     }
 
-    async fn confirm_in(self: &Arc<Self>, key: &RecordKey, view: View) -> Result<(), ChangeError> {
-        let (before, question) =
-            (self.parts.catalog.get(key), Question::Read(view.id(), key.clone()));
-        let mut answers = self.ask_homes(&view, &question);
-        let (mut voters, mut told, mut floor) = (BTreeSet::new(), Vec::new(), 0);
+    /// Asks the homes what they have accepted, until a majority has answered.
+    async fn read(self: &Arc<Self>, key: &RecordKey, view: &View) -> Result<Read, NoMajority> {
+        let mut answers = self.ask_homes(view, &Question::Read(view.id(), key.clone()));
+        let (mut voters, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
+        let mut read = Read::default();
         while let Some((node, reply)) = answers.recv().await {
-            if let Some(Reply::Held(accepted, forgotten)) = reply {
-                voters.insert(node);
-                floor = forgotten.max(floor);
-                told.extend(accepted.map(|accepted| (node, accepted)));
+            match reply {
+                Some(Reply::Held(accepted, forgotten)) => {
+                    voters.insert(node);
+                    read.floor = forgotten.max(read.floor);
+                    read.told.extend(accepted.map(|accepted| (node, accepted)));
+                }
+                Some(Reply::OtherView) => _ = elsewhere.insert(node),
+                _ => {}
             }
-            if reached(&view, &voters) {
-                break;
+            if reached(view, &voters) {
+                return Ok(read);
             }
         }
-        if !reached(&view, &voters) {
-            return Err(ChangeError::NoQuorum);
-        }
+        // A node that is no member is not told of new layouts, so waiting would not help it.
+        Err(NoMajority { is_changing: self.is_member() && reached(view, &(&voters | &elsewhere)) })
+    }
+
+    /// Learns what a read has found. `before`: the record here before the homes were asked.
+    async fn take_in(
+        self: &Arc<Self>,
+        key: &RecordKey,
+        view: &View,
+        before: Option<Arc<Record>>,
+        Read { told, floor }: Read,
+    ) -> Result<(), ChangeError> {
         let newest = told.iter().map(|(_, accepted)| accepted).max_by_key(|it| it.ballot);
         let Some(newest) = newest else {
             return self.learn_forgotten(key, before, floor).await;
@@ -310,7 +353,7 @@ impl Homes {
             return Ok(());
         }
         let same = told.iter().filter(|(_, accepted)| accepted == newest);
-        let needed = self.accepting(&view, &newest.record);
+        let needed = self.accepting(view, &newest.record);
         if reached(&needed, &same.map(|(node, _)| *node).collect()) {
             return self.learn(vec![(key.clone(), Arc::clone(&newest.record))]).await;
         }
@@ -320,6 +363,39 @@ impl Homes {
                 self.learn(vec![(key.clone(), record)]).await
             }
             Decided::Forgotten(_) | Decided::Nothing | Decided::Above { .. } => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::base::ids::Generation;
+    use crate::layout::changes::Order;
+    use crate::metadata::testing::{MEMBERS, Nodes, queue};
+    use futures_util::FutureExt as _;
+
+    /// Both homes are needed, and one of them has the next layout first.
+    #[tokio::test]
+    async fn r41_a_read_waits_until_a_new_layout_has_reached_the_homes() {
+        for first in 0..2 {
+            let nodes = Nodes::default();
+            MEMBERS.into_iter().for_each(|node| nodes.keep_news_from(node));
+            let all = MEMBERS.map(|node| nodes.start(node));
+            let order = Order::Join { node: NodeId(3), weight: 1, zone: None };
+            let next = all[0].homes.parts.layouts.now().seats.ordered(order, |_| false).unwrap();
+            let (generation, value) = (Generation([0; 16]), Value::Layout(next));
+            let record = Arc::new(Record { generation, version: 1, state: State::Live, value });
+            let layout = vec![(RecordKey::layout(), record)];
+            all[first].homes.learn(layout.clone()).await.unwrap();
+
+            let (key, _) = queue("q");
+            let mut read = all[0].confirm(&key).boxed();
+            let early = tokio::time::timeout(Duration::from_millis(50), &mut read).await;
+            assert!(early.is_err(), "node {first} is ahead: {early:?}");
+            all[1 - first].homes.learn(layout).await.unwrap();
+            read.await.unwrap();
         }
     }
 }

@@ -40,6 +40,7 @@ impl Homes {
                     Err(_) => Reply::Refused,
                 }
             }
+            Question::Read(..) if self.parts.layouts.votes() => Reply::OtherView,
             Question::Read(..) => Reply::Refused,
             Question::Decided(records) => match self.learn_told(records).await {
                 Ok(()) => Reply::Learned,

@@ -92,6 +92,8 @@ pub(super) enum Reply {
     Acceptors { floor: Floor, states: Vec<(RecordKey, Acceptor)>, next: Option<RecordKey> },
     /// The notice has arrived.
     Noted,
+    /// Nothing was read: the home has another version of the layout, or is still getting ready for this one.
+    OtherView,
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! A cluster of one node takes in two more while clients work, and one of the three is killed meanwhile.
-//! `CHAOS_GROWTHS=20 cargo test --release --test chaos growing` goes through every node and moment.
+//! `CHAOS_GROWTHS=20 cargo test --release --test chaos growing` goes through every node and moment;
+//! `CHAOS_FIRST=14` begins with that growth.
 
 use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
@@ -108,8 +109,10 @@ async fn grow(growth: Growth) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g16_nothing_is_lost_while_a_cluster_grows_and_a_node_dies() {
     let _turn = TURN.lock().await;
-    let count = std::env::var("CHAOS_GROWTHS").map_or(GROWTHS, |count| count.parse().unwrap());
-    for n in 0..count {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<usize>().unwrap());
+    let (first, count) =
+        (number("CHAOS_FIRST").unwrap_or(0), number("CHAOS_GROWTHS").unwrap_or(GROWTHS));
+    for n in first..first + count {
         grow(Growth::numbered(n)).await;
     }
     assert!(count > 0);
