@@ -432,3 +432,26 @@ async fn a_flipped_bit_gives_corrupt_or_a_refusal_never_a_wrong_answer() {
     println!("{FLIPS} flipped bits: {found:?}");
     assert!(found.corrupt > 20, "{found:?}");
 }
+
+/// The damaged row is of the last commit or of an earlier one, and the store was not closed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_after_a_kill_a_damaged_row_costs_only_that_row() {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    let value = |key: u8| format!("the value of row {key:03}").into_bytes();
+    // Each commit has too many rows for the journal.
+    for commit in [0..100, 100..200] {
+        let ops = commit.map(|key| put(Table::Messages, &[key], &value(key))).collect();
+        submit(&store, WriteClass::Growth, ops).unwrap().await.unwrap();
+    }
+    let image = disk.image();
+    for damaged in [0, 199] {
+        let disk = FaultDisk::with_image(image.clone());
+        let wanted = value(damaged);
+        let places = (0..image.len()).filter(|at| image[*at..].starts_with(&wanted));
+        places.for_each(|at| disk.flip(at, 1));
+        let store = open(&disk).unwrap();
+        let is_lost = |key: &u8| !matches!(store.get(Table::Messages, &[*key]), Ok(Some(_)));
+        assert_eq!((0..200).filter(is_lost).collect::<Vec<_>>(), [damaged]);
+    }
+}

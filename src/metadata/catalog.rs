@@ -60,19 +60,15 @@ impl Catalog {
         let mut catalog = Self::new();
         let (mut damaged, mut taken) = (Vec::new(), Ok(()));
         each_row(&scan, Table::Records, |row_key, row| {
-            let take = || {
+            let take = || -> Result<(), OpenError> {
                 *catalog.is_partial.get_mut() |= row.is_none();
-                // The key may be damaged, too. One of a single byte may be the layout's: its name is empty.
-                let is_short = row_key.len() == 1;
+                // The key may be damaged, too.
                 let key = match (rows::record_key(&row_key), &row) {
-                    (Err(_), None) if !is_short => return Ok(()),
+                    (Err(_), None) => return Ok(()),
                     (key, _) => key?,
                 };
                 match row {
                     Some(row) => catalog.publish(&key, Arc::new(rows::decode(key.kind, &row)?)),
-                    None if is_short && key.kind != Kind::FirstAdmin => {
-                        return Err(OpenError::Corrupt { kind: Kind::Layout });
-                    }
                     None => damaged.push(key),
                 }
                 Ok(())
@@ -82,6 +78,9 @@ impl Catalog {
             }
         })?;
         taken?;
+        if let Some(layout) = rows::layout(&scan)? {
+            catalog.publish(&RecordKey::layout(), Arc::new(layout));
+        }
         catalog.damaged = damaged;
         Ok(Arc::new(catalog))
     }

@@ -4,10 +4,10 @@ use super::catalog::Catalog;
 use super::changelog::Feed;
 use super::layouts::Layouts;
 use super::registers::ChangeError;
-use super::rows;
+use super::rows::put;
 use super::wire::{Named, Version};
-use crate::protocol::record::{Kind, Record, RecordKey};
-use crate::store::{RowOp, Store, Table, Ticket, WriteClass};
+use crate::protocol::record::{Kind, RecordKey};
+use crate::store::{RowOp, Store, Ticket, WriteClass};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -122,10 +122,4 @@ impl Learning {
         writing.extend(versions.iter().cloned());
         Ok((versions, ticket))
     }
-}
-
-/// The write that stores a record.
-pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
-    let (table, bytes) = (Table::Records, rows::encode(record));
-    RowOp::Put { table, key: rows::row_key(key), tag: rows::FORMAT, bytes }
 }

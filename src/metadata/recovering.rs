@@ -2,7 +2,6 @@
 //! becomes the only one of all names, or when rows are damaged on a node that is the only home anyway.
 
 use super::catalog::{Catalog, Scan};
-use super::learner;
 use super::registers::OpenError;
 use super::rows;
 use super::version_floor;
@@ -76,7 +75,8 @@ pub fn alone(scan: impl Scan, layout: &Seats) -> Result<(Vec<RowOp>, Vec<String>
     let ballot = Ballot { counter, proposer: 0 };
     let mut ops = vec![version_floor::put(&Floor { version: floor.version + LATER, ballot })];
     let mut lost = BTreeSet::new();
-    names.entry(rows::row_key(&RecordKey::layout())).or_default();
+    let held = names.entry(rows::row_key(&RecordKey::layout())).or_default();
+    rows::layout(&scan).ok().flatten().into_iter().for_each(|record| held.hear(record));
     for (row_key, held) in names {
         // The key of a damaged row may be damaged, too.
         let key = rows::record_key(&row_key).ok();
@@ -87,22 +87,16 @@ pub fn alone(scan: impl Scan, layout: &Seats) -> Result<(Vec<RowOp>, Vec<String>
         };
         if record.is_none()
             && held.is_damaged
-            && let Some(key) = key.filter(|key| key.kind != Kind::Session)
+            && let Some(key) = key.as_ref().filter(|key| key.kind != Kind::Session)
         {
-            lost.insert(shown(&key));
+            lost.insert(shown(key));
         }
-        let Some(record) = record.map(Arc::new) else {
+        let Some((key, record)) = key.zip(record.map(Arc::new)) else {
             let delete = |table| RowOp::Delete { table, key: row_key.clone() };
             ops.extend([Table::Records, Table::Acceptors].map(delete));
             continue;
         };
-        let bytes = rows::encode(&record);
-        ops.push(RowOp::Put {
-            table: Table::Records,
-            key: row_key.clone(),
-            tag: rows::FORMAT,
-            bytes,
-        });
+        ops.push(rows::put(&key, &record));
         let accepted = Some(Accepted { ballot, record });
         ops.push(super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }));
     }
@@ -155,14 +149,9 @@ fn shown(RecordKey { kind, name }: &RecordKey) -> String {
 /// [`OpenError`], when the tables cannot be read.
 pub fn latest_layout(scan: impl Scan) -> Result<Option<Seats>, OpenError> {
     let key = rows::row_key(&RecordKey::layout());
-    let row = |table| -> Result<Option<Row>, OpenError> {
-        let at = Bound::Included(&key[..]);
-        Ok(scan(table, at, at, 1)?.pop().and_then(|(_, row)| row.ok()))
-    };
-    let mut held = StoredRegister::default();
-    let decided = row(Table::Records)?.and_then(|row| rows::decode(Kind::Layout, &row).ok());
-    decided.into_iter().for_each(|record| held.hear(record));
-    let state = row(Table::Acceptors)?;
+    let (mut held, at) = (StoredRegister::default(), Bound::Included(&key[..]));
+    rows::layout(&scan).ok().flatten().into_iter().for_each(|record| held.hear(record));
+    let state = scan(Table::Acceptors, at, at, 1)?.pop().and_then(|(_, row)| row.ok());
     let state = state.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok());
     let accepted = state.and_then(|state| state.accepted);
     accepted.into_iter().for_each(|it| held.hear(Arc::unwrap_or_clone(it.record)));
@@ -194,7 +183,7 @@ impl Catalog {
             };
             let known = self.get(&key).map_or(0, |record| record.version);
             if let Some(accepted) = state.accepted.filter(|it| it.record.version > known) {
-                restored.push(learner::put(&key, &accepted.record));
+                restored.push(rows::put(&key, &accepted.record));
                 self.publish(&key, accepted.record);
             }
         })?;
@@ -213,7 +202,7 @@ impl Catalog {
 /// # Errors
 /// [`ReadError`].
 pub fn is_damaged(scan: impl Scan) -> Result<bool, ReadError> {
-    let mut is_damaged = false;
+    let mut is_damaged = rows::layout(&scan).is_err();
     for table in [Table::Records, Table::Acceptors] {
         each_row(&scan, table, |_, row| is_damaged |= row.is_none())?;
     }
@@ -247,6 +236,7 @@ mod tests {
     use crate::base::ids::{NodeId, SubscriptionId};
     use crate::layout::members::Layout;
     use crate::metadata::Catalog;
+    use crate::metadata::rows::put as decided;
     use crate::metadata::testing::queue;
     use crate::protocol::record::Filter;
     use crate::protocol::stream::SubscriptionSet;
@@ -254,11 +244,6 @@ mod tests {
 
     fn record(version: u64, value: Value) -> Record {
         Record { generation: Generation([7; 16]), version, state: State::Live, value }
-    }
-
-    fn decided(key: &RecordKey, record: &Record) -> RowOp {
-        let (key, bytes) = (rows::row_key(key), rows::encode(record));
-        RowOp::Put { table: Table::Records, key, tag: rows::FORMAT, bytes }
     }
 
     fn accepted(key: &RecordKey, record: &Record) -> RowOp {
@@ -324,7 +309,8 @@ mod tests {
     fn but_for(store: &Store, damaged: Vec<u8>) -> impl Scan {
         move |table, from: Bound<&[u8]>, to: Bound<&[u8]>, most| {
             let mut rows = store.scan(table, from, to, most)?;
-            let bad = rows.iter_mut().filter(|(key, _)| table == Table::Records && *key == damaged);
+            let bad =
+                rows.iter_mut().filter(|(key, _)| table != Table::Acceptors && *key == damaged);
             bad.for_each(|(key, row)| *row = Err(Corrupt { table, key: key.clone() }));
             Ok(rows)
         }
@@ -349,6 +335,6 @@ mod tests {
         // The node must not go by an earlier layout when the row of the latest one is damaged.
         let layout = RecordKey::layout();
         write(&store, vec![decided(&layout, &record)]).await;
-        assert!(Catalog::open(but_for(&store, rows::row_key(&layout))).is_err());
+        assert!(Catalog::open(but_for(&store, b"layout".to_vec())).is_err());
     }
 }

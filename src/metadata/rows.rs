@@ -1,11 +1,17 @@
-//! How a record lies in the store: key = kind's byte, then the name; value = postcard.
+//! How a record lies in the store: key = kind's byte, then the name; value = postcard. The decided
+//! layout lies among the node's own rows, which are stored twice: a node cannot start without it.
 
+use super::catalog::Scan;
 use super::registers::OpenError;
 use crate::protocol::record::{Kind, Record, RecordKey};
-use crate::store::Row;
+use crate::store::{Row, RowOp, Table};
+use std::ops::Bound;
 
 /// The only format so far.
 pub(super) const FORMAT: u8 = 1;
+
+/// The row of [`Table::Node`] with the decided layout.
+const LAYOUT: &[u8] = b"layout";
 
 /// These numbers are stored on disks: new ones are only appended.
 fn kind_byte(kind: Kind) -> u8 {
@@ -52,6 +58,26 @@ pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, OpenError> {
 /// A record as bytes.
 pub(super) fn encode(record: &Record) -> Vec<u8> {
     postcard::to_stdvec(record).expect("a record has no part that postcard refuses")
+}
+
+/// The write that stores a decided record.
+pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
+    let (table, key) = match key.kind {
+        Kind::Layout => (Table::Node, LAYOUT.to_vec()),
+        _ => (Table::Records, row_key(key)),
+    };
+    RowOp::Put { table, key, tag: FORMAT, bytes: encode(record) }
+}
+
+/// The decided layout; `None`: the first one is still in force. A damaged row is an error: the node must not
+/// go by an earlier layout.
+pub(super) fn layout(scan: &impl Scan) -> Result<Option<Record>, OpenError> {
+    let mut layout = None;
+    for (_, row) in scan(Table::Node, Bound::Included(LAYOUT), Bound::Included(LAYOUT), 1)? {
+        let row = row.map_err(|_| OpenError::Corrupt { kind: Kind::Layout })?;
+        layout = Some(decode(Kind::Layout, &row)?);
+    }
+    Ok(layout)
 }
 
 /// A record from its row; the kind is only for the error.

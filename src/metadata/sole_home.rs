@@ -3,9 +3,9 @@
 
 use super::acceptor::{Asked, Mute};
 use super::homes::Homes;
-use super::learner::put;
 use super::proposer::{Decided, Proposal, outcome};
 use super::registers::{ChangeError, class_of};
+use super::rows::put;
 use crate::protocol::record::{Record, RecordKey};
 use crate::protocol::register::{Ballot, Outbid};
 use std::sync::Arc;

@@ -122,8 +122,8 @@ impl Node {
     }
 
     /// Starts a node like [`Node::start`], but gives up once `told` is done: a start may wait for other
-    /// nodes for as long as it takes. If it fails, the store is closed when this returns. A store that is
-    /// not closed is repaired at the next start, which reads all of it.
+    /// nodes for as long as it takes. If it fails, the store is closed when this returns, and its
+    /// file can be opened again.
     ///
     /// # Errors
     /// [`StartError`]; nothing is served then.

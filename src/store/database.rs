@@ -1,21 +1,19 @@
-//! The redb file: opening, reading, and one commit. Nothing above this file knows redb.
+//! The redb file: opening, reading, and one commit. Nothing outside the store knows redb.
 //!
 //! redb does not verify what it reads and may panic on a damaged page. So a row is believed only
-//! when its own checksum holds, absence only between two sound neighbours in order, and a panic
-//! becomes an error.
+//! when its own checksum holds, searches are checked (`search`), and a panic becomes an error.
 
 use super::codec::{self, HEADER_BYTES, Row};
 use super::disk::Backend;
 use super::journal::{Journal, Shelf};
+use super::mirror::{self, Side};
 use super::schema::{
     SCHEMA_KEY, SCHEMA_TAG, SCHEMA_VERSION, restart_unfinished_birth, settle_tables,
 };
-use super::{Corrupt, OpenError, ReadError, Table};
+use super::search::{Decode, Snapshot, collect, expect_absence, rows_before};
+use super::{Corrupt, OpenError, ReadError, ScannedRow, Table};
 use crate::base::seams::BlockFile;
-use redb::{
-    Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTableMetadata, TableDefinition,
-    WriteTransaction,
-};
+use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
@@ -23,13 +21,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::Instant;
-
-type Snapshot = ReadOnlyTable<&'static [u8], &'static [u8]>;
-/// A row as the tree has it, with its key; not verified.
-type Entry = (redb::AccessGuard<'static, &'static [u8]>, redb::AccessGuard<'static, &'static [u8]>);
-
-/// Turns a stored form into a row, whole or bare.
-pub(super) type Decode = fn(&[u8], &[u8]) -> Option<Row>;
 
 /// What one commit does to the rows of each table: the new tag and bytes, or `None` to remove.
 pub(super) type Changes = BTreeMap<Table, BTreeMap<Vec<u8>, Option<(u8, Vec<u8>)>>>;
@@ -85,8 +76,39 @@ impl Rows {
         let rows = catch_unwind(AssertUnwindSafe(open))
             .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))?;
         rows.check_schema()?;
+        catch_unwind(AssertUnwindSafe(|| rows.mend_own_rows().map_err(open_error)))
+            .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))?;
         let journal = rows.catch_up(&shelf)?;
         Ok((rows, journal))
+    }
+
+    /// Writes a damaged copy of the node's own rows anew from the whole one. A damaged key would mislead later
+    /// writes, so the table is replaced. The old one is only renamed: removing it would free the pages that it
+    /// points to, and a damaged pointer may lead into another table.
+    fn mend_own_rows(&self) -> Result<(), redb::Error> {
+        let whole = |side| {
+            let all = (Bound::Unbounded, Bound::Unbounded);
+            let rows = self.scan_in(side, Table::Node, all, usize::MAX, codec::decode).ok()?;
+            let put = |(key, row): ScannedRow| {
+                row.ok().map(|Row { tag, bytes }| (key, Some((tag, bytes.to_vec()))))
+            };
+            rows.into_iter().map(put).collect::<Option<BTreeMap<_, _>>>()
+        };
+        let (damaged, rows) = match (whole(Side::Table), whole(Side::Mirror)) {
+            (None, Some(rows)) => (Side::Table, rows),
+            (Some(rows), None) => (Side::Mirror, rows),
+            _ => return Ok(()),
+        };
+        tracing::warn!(
+            "a row about this node is damaged on this disk, and is mended from its copy"
+        );
+        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let transaction = begin_durable(database.as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
+        let aside = format!("damaged_{}", transaction.list_tables()?.count());
+        let aside = TableDefinition::<&[u8], &[u8]>::new(&aside);
+        transaction.rename_table(damaged.definition(Table::Node), aside)?;
+        put_rows(&transaction, &Changes::from([(Table::Node, rows)]))?;
+        Ok(transaction.commit()?)
     }
 
     /// A row of the store's own.
@@ -146,12 +168,21 @@ impl Rows {
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
-        self.read(table, |rows| {
+        match self.get_in(Side::Table, table, key) {
+            Err(error) if table == Table::Node => {
+                self.get_in(Side::Mirror, table, key).or(Err(error))
+            }
+            found => found,
+        }
+    }
+
+    fn get_in(&self, side: Side, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
+        self.read(side, table, |rows| {
             let Some(stored) = rows.get(key).map_err(|e| read_error(table, e))? else {
                 return expect_absence(table, rows, key).map(|()| None);
             };
             match codec::decode(key, stored.value()) {
-                Some(row) => Ok(Some(row)),
+                Some(row) => Ok(Some(side.row(row))),
                 None => Err(Corrupt { table, key: key.to_vec() }.into()),
             }
         })
@@ -164,11 +195,30 @@ impl Rows {
         to: Bound<&[u8]>,
         limit: usize,
         decode: Decode,
-    ) -> Result<Vec<super::ScannedRow>, ReadError> {
-        self.read(table, |rows| {
-            let mut found = rows_before(table, rows, (from, to), decode)?;
-            collect(table, rows, (from, to), limit, decode, &mut found)?;
-            Ok(found)
+    ) -> Result<Vec<ScannedRow>, ReadError> {
+        let scan = |side| self.scan_in(side, table, (from, to), limit, decode);
+        let is_whole = |rows: &Result<Vec<ScannedRow>, ReadError>| {
+            rows.as_ref().is_ok_and(|rows| rows.iter().all(|(_, row)| row.is_ok()))
+        };
+        let found = scan(Side::Table);
+        if table != Table::Node || is_whole(&found) {
+            return found;
+        }
+        Some(scan(Side::Mirror)).filter(is_whole).unwrap_or(found)
+    }
+
+    fn scan_in(
+        &self,
+        side: Side,
+        table: Table,
+        range: (Bound<&[u8]>, Bound<&[u8]>),
+        limit: usize,
+        decode: Decode,
+    ) -> Result<Vec<ScannedRow>, ReadError> {
+        self.read(side, table, |rows| {
+            let mut found = rows_before(table, rows, range, decode)?;
+            collect(table, rows, range, limit, decode, &mut found)?;
+            Ok(found.into_iter().map(|(key, row)| (key, row.map(|row| side.row(row)))).collect())
         })
     }
 
@@ -177,12 +227,11 @@ impl Rows {
     pub(super) fn commit(&self, changes: &Changes) -> Result<Committed, redb::Error> {
         // While a read of the state before is open, redb does not look for pages to free right behind the
         // commit, which takes a tenth of its time: the next one frees them.
-        let (_before, mut transaction) = {
+        let (_before, transaction) = {
             let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
             let database = database.as_ref().ok_or(redb::Error::DatabaseClosed)?;
-            (database.begin_read()?, database.begin_write()?)
+            (database.begin_read()?, begin_durable(database)?)
         };
-        transaction.set_durability(Durability::Immediate)?;
         let (removed_bytes, added_bytes) = put_rows(&transaction, changes)?;
         let began = Instant::now();
         transaction.commit()?;
@@ -236,6 +285,7 @@ impl Rows {
     /// Runs `work` on a snapshot of the table; a panic in it is damage.
     fn read<T>(
         &self,
+        side: Side,
         table: Table,
         work: impl FnOnce(&Snapshot) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
@@ -246,7 +296,7 @@ impl Rows {
             };
             let transaction = transaction.map_err(|e| read_error(table, e))?;
             let rows =
-                transaction.open_table(definition(table)).map_err(|e| read_error(table, e))?;
+                transaction.open_table(side.definition(table)).map_err(|e| read_error(table, e))?;
             work(&rows)
         };
         catch_unwind(AssertUnwindSafe(guarded))
@@ -263,8 +313,22 @@ impl Drop for Rows {
     }
 }
 
+/// Begins a transaction that is durable once it is committed.
+///
+/// It is committed in two phases, and stores which pages are in use. Otherwise redb verifies the whole file
+/// after a crash and takes any damaged row for a torn commit: it undoes that commit, or does not open.
+pub(super) fn begin_durable(database: &Database) -> Result<WriteTransaction, redb::Error> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_durability(Durability::Immediate)?;
+    transaction.set_quick_repair(true);
+    Ok(transaction)
+}
+
 /// Puts changes into the tables; the bytes of messages that it removed and added.
-fn put_rows(transaction: &WriteTransaction, changes: &Changes) -> Result<(u64, u64), redb::Error> {
+pub(super) fn put_rows(
+    transaction: &WriteTransaction,
+    changes: &Changes,
+) -> Result<(u64, u64), redb::Error> {
     let (mut removed_bytes, mut added_bytes) = (0, 0);
     for (table, rows) in changes {
         let mut open = transaction.open_table(definition(*table))?;
@@ -283,136 +347,11 @@ fn put_rows(transaction: &WriteTransaction, changes: &Changes) -> Result<(u64, u
             codec::encode_into(stored.as_mut(), key, *tag, bytes);
         }
     }
+    mirror::put_rows(transaction, changes)?;
     Ok((removed_bytes, added_bytes))
 }
 
-/// The last or the first row of a range.
-fn neighbour(
-    table: Table,
-    rows: &Snapshot,
-    range: (Bound<&[u8]>, Bound<&[u8]>),
-    last: bool,
-) -> Result<Option<Entry>, ReadError> {
-    let mut range = rows.range::<&[u8]>(range).map_err(|e| read_error(table, e))?;
-    let entry = if last { range.next_back() } else { range.next() };
-    entry.transpose().map_err(|e| read_error(table, e))
-}
-
-/// `Ok` when the key's absence can be believed: its place lies between rows that are sound and in
-/// order. A wrong key in a leaf misleads a search only to a place next to itself; one in a branch
-/// only to the edge of a wrong leaf, where the order shows it.
-fn expect_absence(table: Table, rows: &Snapshot, key: &[u8]) -> Result<(), ReadError> {
-    if rows.is_empty().map_err(|e| read_error(table, e))? {
-        return Ok(());
-    }
-    let before = neighbour(table, rows, (Bound::Unbounded, Bound::Excluded(key)), true)?;
-    let after = neighbour(table, rows, (Bound::Included(key), Bound::Unbounded), false)?;
-    if before.is_none() && after.is_none() {
-        return Err(out_of_order(table));
-    }
-    for (entry, is_before) in [(before, true), (after, false)] {
-        let Some((near, stored)) = entry else { continue };
-        if !codec::is_sound(near.value(), stored.value()) {
-            return Err(Corrupt { table, key: key.to_vec() }.into());
-        }
-        if near.value() == key || (near.value() < key) != is_before {
-            return Err(out_of_order(table));
-        }
-    }
-    Ok(())
-}
-
-/// Rows that a search for the lower bound may have jumped over: it compares keys, and a damaged one can
-/// mislead it. Walks back row by row to the first sound one before the range.
-fn rows_before(
-    table: Table,
-    rows: &Snapshot,
-    (from, to): (Bound<&[u8]>, Bound<&[u8]>),
-    decode: Decode,
-) -> Result<Vec<super::ScannedRow>, ReadError> {
-    let mut found = Vec::new();
-    let before = rows.range::<&[u8]>((Bound::Unbounded, gap_before(from)));
-    for entry in before.map_err(|e| read_error(table, e))?.rev() {
-        let (key, stored) = entry.map_err(|e| read_error(table, e))?;
-        let key = key.value();
-        match decode(key, stored.value()) {
-            None => found.push((key.to_vec(), Err(Corrupt { table, key: key.to_vec() }))),
-            Some(_) if !is_from(from, key) => break,
-            Some(row) if is_below(to, key) => found.push((key.to_vec(), Ok(row))),
-            Some(_) => {}
-        }
-    }
-    found.reverse();
-    Ok(found)
-}
-
-/// Walks forward from the bound by place, not by key, until a sound row lies beyond the end.
-fn collect(
-    table: Table,
-    rows: &Snapshot,
-    (from, to): (Bound<&[u8]>, Bound<&[u8]>),
-    limit: usize,
-    decode: Decode,
-    found: &mut Vec<super::ScannedRow>,
-) -> Result<(), ReadError> {
-    let mut taken = found.iter().filter(|(_, row)| row.is_ok()).count();
-    let mut last: Option<Vec<u8>> = None;
-    for entry in rows.range::<&[u8]>((from, Bound::Unbounded)).map_err(|e| read_error(table, e))? {
-        if taken >= limit {
-            return Ok(());
-        }
-        let (key, stored) = entry.map_err(|e| read_error(table, e))?;
-        let key = key.value();
-        let Some(row) = decode(key, stored.value()) else {
-            found.push((key.to_vec(), Err(Corrupt { table, key: key.to_vec() })));
-            continue;
-        };
-        if last.as_deref().is_some_and(|last| key <= last) {
-            return Err(out_of_order(table));
-        }
-        last = Some(key.to_vec());
-        if !is_below(to, key) {
-            return Ok(());
-        }
-        if is_from(from, key) {
-            found.push((key.to_vec(), Ok(row)));
-            taken += 1;
-        }
-    }
-    Ok(())
-}
-
-fn out_of_order(table: Table) -> ReadError {
-    ReadError::Damaged { table, why: "its rows are out of order".to_owned() }
-}
-
-/// The upper bound of what lies before a lower bound.
-fn gap_before(from: Bound<&[u8]>) -> Bound<&[u8]> {
-    match from {
-        Bound::Included(key) => Bound::Excluded(key),
-        Bound::Excluded(key) => Bound::Included(key),
-        // Nothing does; the empty key is the least of all.
-        Bound::Unbounded => Bound::Excluded(&[]),
-    }
-}
-
-fn is_below(to: Bound<&[u8]>, key: &[u8]) -> bool {
-    match to {
-        Bound::Included(end) => key <= end,
-        Bound::Excluded(end) => key < end,
-        Bound::Unbounded => true,
-    }
-}
-
-fn is_from(from: Bound<&[u8]>, key: &[u8]) -> bool {
-    match from {
-        Bound::Included(start) => key >= start,
-        Bound::Excluded(start) => key > start,
-        Bound::Unbounded => true,
-    }
-}
-
-fn read_error(table: Table, error: impl Into<redb::Error>) -> ReadError {
+pub(super) fn read_error(table: Table, error: impl Into<redb::Error>) -> ReadError {
     match error.into() {
         redb::Error::Io(error) => ReadError::Disk(error),
         redb::Error::DatabaseClosed => ReadError::Closed,

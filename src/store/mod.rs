@@ -15,7 +15,9 @@ mod codec;
 mod database;
 mod disk;
 mod journal;
+mod mirror;
 mod schema;
+mod search;
 mod space;
 mod writer;
 
@@ -41,7 +43,7 @@ use writer::{Message, Meters, Shared, Submission, Writer};
 /// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
-    /// The node's own facts. The key `schema_version` is the store's.
+    /// The node's own facts and the layout, each stored twice. The key `schema_version` is the store's.
     Node,
     /// Metadata records.
     Records,
@@ -300,8 +302,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the file, or makes a new store of an empty one. After an unclean end it is repaired,
-    /// which reads all of it. Blocks on the disk.
+    /// Opens the file, or makes a new store of an empty one. After an unclean end it takes up
+    /// the journal; it reads the whole file only if a compaction was interrupted. Blocks on the disk.
     ///
     /// # Errors
     /// See [`OpenError`].

@@ -148,21 +148,18 @@ async fn a_newer_schema_is_refused_in_one_sentence() {
     let home = Home::new();
     let store = home.start(0);
     let (key, tag) = (schema::SCHEMA_KEY.to_vec(), 1);
-    let newer = RowOp::Put { table: Table::Node, key, tag, bytes: 4u32.to_le_bytes().to_vec() };
+    let newer = RowOp::Put { table: Table::Node, key, tag, bytes: 5u32.to_le_bytes().to_vec() };
     submit(&store, vec![newer]).await.unwrap();
     store.close().await;
     let error = home.open().err().unwrap();
-    assert!(matches!(error, OpenError::NewerSchema { found: 4, known: 3 }), "{error}");
+    assert!(matches!(error, OpenError::NewerSchema { found: 5, known: 4 }), "{error}");
     assert!(error.to_string().contains("start the version that wrote it"));
 }
 
-/// A file of the previous release, without a journal and one table, and with this schema version.
-async fn of_schema_2(home: &Home, version: u32) {
-    let store = home.start(0);
-    let (key, tag) = (schema::SCHEMA_KEY.to_vec(), 1);
-    let older = RowOp::Put { table: Table::Node, key, tag, bytes: version.to_le_bytes().to_vec() };
-    submit(&store, vec![older, put(Table::Records, b"k", b"v")]).await.unwrap();
-    store.close().await;
+#[tokio::test]
+async fn a_table_that_should_be_there_is_not_made_anew() {
+    let home = Home::new();
+    home.start(0).close().await;
     let path = home.0.path().join("store");
     let tables = std::fs::read(&path).unwrap().split_off(journal::JOURNAL_BYTES as usize);
     std::fs::write(&path, tables).unwrap();
@@ -171,25 +168,42 @@ async fn of_schema_2(home: &Home, version: u32) {
     let table = redb::TableDefinition::<&[u8], &[u8]>::new("acceptors");
     assert!(write.delete_table(table).unwrap());
     write.commit().unwrap();
-}
-
-#[tokio::test]
-async fn an_older_schema_gets_the_table_that_it_lacks() {
-    let home = Home::new();
-    of_schema_2(&home, 2).await;
-    for _ in 0..2 {
-        let store = home.start(0);
-        assert_eq!(store.get(Table::Records, b"k").unwrap().unwrap().bytes[..], b"v"[..]);
-        assert_eq!(store.get(Table::Acceptors, b"k").unwrap(), None);
-        store.close().await;
-    }
-}
-
-#[tokio::test]
-async fn a_table_that_should_be_there_is_not_made_anew() {
-    let home = Home::new();
-    of_schema_2(&home, 3).await;
+    drop(file);
     assert!(matches!(home.open(), Err(OpenError::Damaged(_))));
+}
+
+/// Damages each byte of the key and of the value, in each place where the file has the row. The second round
+/// shows that the first one was mended: it damages the other copy.
+#[tokio::test]
+async fn r8_a_damaged_row_of_the_node_is_mended_from_its_other_copy() {
+    const KEY: &[u8] = b"identity";
+    let (home, bytes) = (Home::new(), b"node 7");
+    let store = home.start(0);
+    submit(&store, vec![put(Table::Node, KEY, bytes)]).await.unwrap();
+    store.close().await;
+    let path = home.0.path().join("store");
+    let flip = |tag: u8, at: usize| {
+        let mut stored = vec![0; codec::HEADER_BYTES + bytes.len()];
+        codec::encode_into(&mut stored, KEY, tag, bytes);
+        let mut file = std::fs::read(&path).unwrap();
+        let mut flipped = 0;
+        for page in file[journal::JOURNAL_BYTES as usize..].chunks_mut(4_096) {
+            let find = |part: &[u8]| page.windows(part.len()).position(|it| it == part);
+            let (Some(key), Some(value)) = (find(KEY), find(&stored)) else { continue };
+            page[at.checked_sub(KEY.len()).map_or(key + at, |at| value + at)] ^= 0x10;
+            flipped += 1;
+        }
+        assert!(flipped > 0, "the row with the tag {tag} is whole");
+        std::fs::write(&path, file).unwrap();
+    };
+    for at in 0..KEY.len() + codec::HEADER_BYTES + bytes.len() {
+        for tag in [7, !7] {
+            flip(tag, at);
+            let open = home.open().unwrap();
+            let row = open.get(Table::Node, KEY).unwrap().unwrap();
+            assert_eq!((row.tag, &row.bytes[..]), (7, &bytes[..]), "byte {at}");
+        }
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The nodes of a run: machines with a disk and clocks that outlive the processes on them.
 
 use crate::clock::{SimClock, sim_now};
-use crate::disk::{End, SimDisk, Tempo};
+use crate::disk::{End, METADATA, SimDisk, Tempo, table_of};
 use crate::faults::Fault;
 use crate::link::HTTP_PORT;
 use crate::net::SimNet;
@@ -65,7 +65,7 @@ struct Machine {
     up_ms: Cell<Option<u64>>,
     /// Set while a power loss is due: what becomes of unsynced writes, and for how long the machine is down.
     losing: Cell<Option<(u64, u64)>>,
-    /// Its node found that the disk is an older copy, or cannot be read.
+    /// Its node found that the disk is an older copy.
     is_lost: Cell<bool>,
     /// Tells its process to end in order.
     told: Notify,
@@ -249,12 +249,8 @@ impl Cluster {
                 self.machines[at].is_lost.set(true);
                 error.to_string()
             }
-            // The error tells an operator to set the folder aside.
-            Err(error) if self.machines[at].disk.borrow().is_flipped() => {
-                self.shared.saw(sometimes::UNREADABLE, 1);
-                self.machines[at].is_lost.set(true);
-                error.to_string()
-            }
+            // No row keeps a node from starting, however its last process has ended.
+            Err(error) if error.to_string().contains("damaged") => panic!("{name}: {error}"),
             Err(error) => format!("it did not start: {error}"),
         }
     }
@@ -303,6 +299,7 @@ impl Cluster {
         let later = |ms: u64| self.ends.borrow_mut().push((now_ms + ms, fault.clone()));
         let running = |at: usize| *self.machines[at].process.borrow() == Process::Running;
         let may_lose = self.shared.may_lose_one.get();
+        let may_rot = may_lose || self.machines.len() == 1;
         match *fault {
             Fault::Kill { node, down_ms } if running(node) => {
                 self.end(sim, node, End::Killed, down_ms);
@@ -350,13 +347,11 @@ impl Cluster {
                 disk.life().set_cap(Some(disk.life().taken_bytes() + spare_bytes));
                 later(ms);
             }
-            Fault::Flip { node, place, at_rest: true } if may_lose && running(node) => {
+            Fault::Flip { node, place, at_rest: true } if may_rot && running(node) => {
                 self.machines[node].rots.set(Some(place));
                 self.machines[node].told.notify_waiters();
             }
-            Fault::Flip { node, place, .. } if may_lose => {
-                self.machines[node].disk.borrow_mut().flip(place);
-            }
+            Fault::Flip { node, place, .. } if may_lose => self.flip(node, place),
             Fault::ClockStep { node, by_ms } => self.machines[node].clock.step(by_ms),
             Fault::ClockRate { node, fast_ppm } => {
                 self.machines[node].clock.set_rate(now_ms, fast_ppm);
@@ -396,6 +391,19 @@ impl Cluster {
             }
             // The fault cannot happen now: the node does not run, or the cluster may not lose it.
             _ => {}
+        }
+    }
+
+    /// Flips a bit on a machine's disk. A node alone has each piece of metadata twice and messages once: it
+    /// loses nothing as long as the flips of a run keep to one table of metadata.
+    fn flip(&self, at: usize, place: u64) {
+        let table = match self.machines.len() {
+            1 => METADATA[(self.seed / 4) as usize % METADATA.len()],
+            _ => table_of(place),
+        };
+        let is_flipped = self.machines[at].disk.borrow_mut().flip(table, place);
+        if let Some(point) = sometimes::of_flip(table).filter(|_| is_flipped) {
+            self.shared.saw(point, 1);
         }
     }
 
@@ -447,7 +455,7 @@ impl Cluster {
                 (Process::Down(until), _) if until <= now_ms => {
                     machine.disk.borrow_mut().copy(now_ms);
                     if let Some(place) = machine.rots.take() {
-                        machine.disk.borrow_mut().flip(place);
+                        self.flip(at, place);
                     }
                     *machine.process.borrow_mut() = Process::Running;
                     sim.bounce(machine.name.as_str());

@@ -59,8 +59,6 @@ pub struct SimDisk {
     /// Whether a node has run on it: before that there is nothing to restore.
     is_made: bool,
     copies: VecDeque<Copy>,
-    /// Whether some bits were flipped.
-    is_flipped: bool,
 }
 
 /// What was durable at a time, in ms.
@@ -68,7 +66,6 @@ pub struct SimDisk {
 struct Copy {
     at_ms: u64,
     image: Vec<u8>,
-    is_flipped: bool,
 }
 
 /// How many rows of a table are candidates for damage.
@@ -92,6 +89,17 @@ const TABLES: [Table; 7] = [
     Table::Identities,
 ];
 
+/// The tables of records, and the node's own rows.
+pub const METADATA: [Table; 3] = [Table::Node, Table::Records, Table::Acceptors];
+
+/// The table that a flip strikes in a cluster. A third of the flips strike metadata, a fifth messages.
+pub fn table_of(place: u64) -> Table {
+    match (place >> 48) as usize % (3 * METADATA.len()) {
+        at if at < METADATA.len() => METADATA[at],
+        _ => *TABLES.get((place >> 40) as usize % (TABLES.len() + 3)).unwrap_or(&Table::Messages),
+    }
+}
+
 /// A row as it lies in the file: its tag, a checksum over that, the key and the bytes, and the bytes.
 fn stored(key: &[u8], Row { tag, bytes }: &Row) -> Vec<u8> {
     let checksum = crc32c::crc32c(&[&[*tag][..], key, bytes].concat()).to_le_bytes();
@@ -101,7 +109,7 @@ fn stored(key: &[u8], Row { tag, bytes }: &Row) -> Vec<u8> {
 impl SimDisk {
     pub fn new() -> Self {
         let (life, copies) = (FaultDisk::new(), VecDeque::new());
-        Self { life, is_made: false, copies, is_flipped: false }
+        Self { life, is_made: false, copies }
     }
 
     /// Notes that a node runs on it.
@@ -122,26 +130,19 @@ impl SimDisk {
         if self.copies.len() >= COPIES_MAX {
             self.copies.pop_front();
         }
-        let (image, is_flipped) = (self.life.durable_image(), self.is_flipped);
-        self.copies.push_back(Copy { at_ms: now_ms, image, is_flipped });
-    }
-
-    /// Whether some bits on it were flipped.
-    pub fn is_flipped(&self) -> bool {
-        self.is_flipped
+        self.copies.push_back(Copy { at_ms: now_ms, image: self.life.durable_image() });
     }
 
     /// Flips a bit of a row in each place where the file has it: the store leaves older copies of pages
-    /// about. Some of the rows are messages, most are from the other tables of streams. Does nothing when
-    /// there is no such row.
-    pub fn flip(&mut self, place: u64) {
+    /// about. If the table is empty, a message is struck instead, unless the table is one of metadata. Returns
+    /// whether there was a row to strike.
+    pub fn flip(&mut self, table: Table, place: u64) -> bool {
         let image = self.life.image();
         let copy = Arc::new(FaultDisk::with_image(image.clone()));
-        let Ok(store) = Store::open(copy, 1 << 20) else { return };
+        let Ok(store) = Store::open(copy, 1 << 20) else { return false };
         let all = (Bound::Unbounded, Bound::Unbounded);
-        let table = TABLES.get((place >> 40) as usize % (TABLES.len() + 3));
         let scan = |table| store.scan(table, all.0, all.1, ROWS_LOOKED_AT).unwrap_or_default();
-        let rows = table.map(|table| scan(*table)).filter(|rows| !rows.is_empty());
+        let rows = Some(scan(table)).filter(|rows| !rows.is_empty() || METADATA.contains(&table));
         let rows = rows.unwrap_or_else(|| scan(Table::Messages));
         let sound: Vec<Vec<u8>> =
             rows.into_iter().filter_map(|(key, row)| Some(stored(&key, &row.ok()?))).collect();
@@ -152,11 +153,11 @@ impl SimDisk {
             let found: Vec<usize> = (0..image.len()).filter(is_here).collect();
             let (byte, mask) = ((place >> 20) as usize % row.len(), 1 << (place >> 56 & 7));
             found.iter().for_each(|at| self.life.flip(at + byte, mask));
-            self.is_flipped |= !found.is_empty();
             if !found.is_empty() {
-                return;
+                return true;
             }
         }
+        false
     }
 
     /// Whether there is a copy that is old enough to be restored.
@@ -176,12 +177,12 @@ impl SimDisk {
             End::Restored(which) => {
                 self.life.cut_power();
                 let copy = &self.copies[which as usize % self.old_copies(now_ms)];
-                (self.is_made, self.is_flipped) = (true, copy.is_flipped);
+                self.is_made = true;
                 FaultDisk::with_image(copy.image.clone())
             }
             End::Wiped => {
                 self.life.cut_power();
-                (self.is_made, self.is_flipped) = (false, false);
+                self.is_made = false;
                 FaultDisk::new()
             }
         };

@@ -76,7 +76,7 @@ const KINDS: [&str; 19] = [
     "two_away",
     "lose_two",
 ];
-const KINDS_OF_ONE: usize = 14;
+const KINDS_OF_ONE: usize = 15;
 const KINDS_OF_THREE: usize = 17;
 /// The least mean time between two times that two nodes are away, in ms.
 const AWAY_MS: f64 = 15_000.0;
@@ -197,8 +197,8 @@ fn one(kind: &str, random: &mut Xorshift, seed: u64, nodes: usize) -> Fault {
     let fate = random.next();
     // A link has at least one node; the other end may be the clients' machine.
     let to = (node + 1 + random.below(nodes as u64) as usize) % (nodes + 1);
-    // Faults that destroy one disk strike the same machine in all of a run, and never the first.
-    let victim = 1 + (seed / 4) as usize % (nodes - 1).max(1);
+    // Faults that destroy one disk strike the same machine in all of a run, and the first only if it is alone.
+    let victim = (1 + (seed / 4) as usize % (nodes - 1).max(1)) % nodes;
     let (from, to) = if random.below(2) == 0 { (node, to) } else { (to, node) };
     match kind {
         "kill" => Fault::Kill { node, down_ms },

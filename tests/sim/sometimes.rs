@@ -3,6 +3,7 @@
 
 use crate::common::check::{Line, Op, Outcome};
 use std::collections::BTreeMap;
+use tertulia::store::Table;
 
 /// Noted by clients and by the cluster as they run.
 pub const KEYED_REPEAT: &str = "a keyed send repeated was answered from memory";
@@ -18,7 +19,9 @@ pub const FORGOTTEN: &str = "names that were free everywhere were forgotten";
 pub const RESTORED: &str = "a disk was put back to what it was";
 pub const DAMAGED: &str = "a message did not open, and its node knew";
 pub const RENEWED: &str = "a stream whose rows were damaged was copied anew";
-pub const UNREADABLE: &str = "a store was too damaged to be opened";
+const OWN_ROW_FLIPPED: &str = "a row about the node itself was damaged";
+const RECORD_FLIPPED: &str = "a decided record was damaged";
+const VOTE_FLIPPED: &str = "a vote on a record was damaged";
 pub const LIFE_ENDED: &str = "lives of nodes of which nothing was left were forgotten";
 pub const REPLACED: &str = "a new node took the place of a lost one";
 pub const RESIZED: &str = "a cluster grew from one to five, and shrank to one";
@@ -50,7 +53,10 @@ const TAKEN_UNSEEN: &str = "auto_ack ended without an answer";
 const EXTENDED: &str = "a lease was extended";
 const RELEASED: &str = "a lease was released and its message came again";
 const RACED: &str = "two sends of one key overlapped";
-const POINTS: [&str; 42] = [
+const POINTS: [&str; 44] = [
+    OWN_ROW_FLIPPED,
+    RECORD_FLIPPED,
+    VOTE_FLIPPED,
     MOVED,
     KEYED_REPEAT,
     BURIED,
@@ -64,7 +70,6 @@ const POINTS: [&str; 42] = [
     RESTORED,
     DAMAGED,
     RENEWED,
-    UNREADABLE,
     LIFE_ENDED,
     REPLACED,
     RESIZED,
@@ -103,6 +108,16 @@ pub fn of_change(kind: &str) -> &'static str {
         "weights" => WEIGHED,
         "rest" => RESTED,
         _ => REPLACED,
+    }
+}
+
+/// The point for a flipped bit in a table of metadata.
+pub fn of_flip(table: Table) -> Option<&'static str> {
+    match table {
+        Table::Node => Some(OWN_ROW_FLIPPED),
+        Table::Records => Some(RECORD_FLIPPED),
+        Table::Acceptors => Some(VOTE_FLIPPED),
+        _ => None,
     }
 }
 
