@@ -266,9 +266,11 @@ mod tests {
         }
     }
 
-    /// The percentage of queues with three copies, and of records, that have a majority while `away` nodes
-    /// are away, on average. `None`: the members have no majority, and nothing works.
-    fn shares(count: u32, away: u32) -> Option<[usize; 2]> {
+    /// The percentage of queues with three copies, of names and of sign-ins that work while `away` nodes are
+    /// away, on average. A queue needs its copies and its name, a sign-in the records of the user and of the
+    /// new session.
+    /// `None`: the members have no majority, and nothing works.
+    fn shares(count: u32, away: u32) -> Option<[usize; 3]> {
         if away * 2 >= count {
             return None;
         }
@@ -282,18 +284,20 @@ mod tests {
             gone.iter().flat_map(|gone| behind(gone).map(move |node| gone | 1 << node)).collect()
         };
         let gone = (0..away).fold(vec![0], |gone, _| one_more(gone));
-        Some(groups.map(|slots| {
-            let works =
-                |slot: &u64, gone: &u64| (slot & !gone).count_ones() * 2 > slot.count_ones();
-            let working = |gone: &u64| slots.iter().filter(|slot| works(slot, gone)).count();
-            100 * gone.iter().map(working).sum::<usize>() / (gone.len() * slots.len())
-        }))
+        let (mut sums, slots) = ([0; 3], groups[0].len());
+        for gone in &gone {
+            let works = |slot: &&u64| (*slot & !gone).count_ones() * 2 > slot.count_ones();
+            let [copies, homes] = groups.each_ref().map(|all| all.iter().filter(works).count());
+            let shares = [copies * homes, slots * homes, homes * homes];
+            sums.iter_mut().zip(shares).for_each(|(sum, share)| *sum += share);
+        }
+        Some(sums.map(|sum| 100 * sum / (gone.len() * slots * slots)))
     }
 
     #[test]
     fn g19_readme_says_how_much_works_while_nodes_are_away() {
-        let cell = |shares: Option<[usize; 2]>| match shares {
-            Some([queues, names]) => format!("{queues} % / {names} %"),
+        let cell = |shares: Option<[usize; 3]>| match shares {
+            Some(shares) => shares.map(|share| format!("{share} %")).join(" / "),
             None => "nothing".to_owned(),
         };
         for count in [3, 5, 7, 30] {

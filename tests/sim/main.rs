@@ -9,6 +9,7 @@
 //! the fewest faults with which the seed still fails.
 #![allow(clippy::unwrap_used)]
 
+mod availability;
 mod checkers;
 mod clock;
 mod cluster;
@@ -131,11 +132,9 @@ fn born(seed: u64, nodes: usize) -> usize {
     number("SIM_BORN").map_or(drawn, |born| born as usize).min(nodes)
 }
 
-fn run(seed: u64, schedule: &Schedule) -> Report {
-    let panics = watch_panics();
-    let began = Instant::now();
-    let shared = Rc::new(Shared { live: number("SIM_LIVE").is_some(), ..Shared::default() });
-    let mut sim = turmoil::Builder::new()
+/// The network and the time of a run.
+fn world(seed: u64) -> turmoil::Sim<'static> {
+    turmoil::Builder::new()
         .rng_seed(seed)
         .epoch(std::time::UNIX_EPOCH)
         .tick_duration(TICK)
@@ -144,7 +143,14 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
         .simulation_duration(Duration::from_millis(FAULTS_MS) + 3 * DRAIN)
         .tcp_capacity(4_096)
         .enable_random_order()
-        .build();
+        .build()
+}
+
+fn run(seed: u64, schedule: &Schedule) -> Report {
+    let panics = watch_panics();
+    let began = Instant::now();
+    let shared = Rc::new(Shared { live: number("SIM_LIVE").is_some(), ..Shared::default() });
+    let mut sim = world(seed);
     let cluster = Cluster::new(seed, (nodes(seed), born(seed, nodes(seed))), shared.clone());
     cluster.enter(&mut sim);
     let clients = workload::clients(shared.clone(), seed, nodes(seed), sizes(seed));

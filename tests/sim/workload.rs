@@ -150,8 +150,8 @@ impl Client {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    /// Registers, logs in and makes the queues, each repeated until it succeeds.
-    async fn set_up(&mut self) {
+    /// Registers the first user and logs in, each repeated until it succeeds.
+    pub async fn register(&mut self) {
         self.link.stay_at_first(true);
         let token = Keys::derive(&secret(), &Settings::default().cluster.name).setup_token();
         let who = json!({ "username": "alice", "password": PASSWORD, "setup_token": *token });
@@ -163,6 +163,11 @@ impl Client {
             self.pause(100).await;
         }
         self.log_in().await;
+    }
+
+    /// Registers, logs in and makes the queues.
+    async fn set_up(&mut self) {
+        self.register().await;
         self.link.stay_at_first(true);
         let few = json!({ "max_failures": 3, "lease_seconds": 5 });
         let turns = json!({ "max_failures": 3, "lease_seconds": 5, "ordering": "group" });
