@@ -10,7 +10,7 @@
 use super::{BrokerParts, BrokerResult, Refusal, refusal_of_change};
 use crate::base::ids::Generation;
 use crate::base::rules::{Rule, rule_on};
-use crate::metadata::{Catalog, ChangeError, Draft, Registers};
+use crate::metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
 use crate::protocol::record::{Record, RecordKey, State, Value};
 use futures_util::future::{FutureExt as _, join_all};
 use std::slice::from_ref;
@@ -43,11 +43,15 @@ impl<F: FnMut(Option<&Arc<Record>>) -> BrokerResult<Step> + Send> ChangeRule for
 pub struct Records {
     pub(super) catalog: Arc<Catalog>,
     pub(super) registers: Arc<Registers>,
+    /// Changes that have met a conflict go on one after the other. Otherwise only one of this node's changes
+    /// would win each attempt, and the others would run out of attempts.
+    contended: KeyLocks,
 }
 
 impl Records {
     pub(super) fn new(parts: &BrokerParts) -> Self {
-        Self { catalog: parts.registers.catalog().clone(), registers: parts.registers.clone() }
+        let (catalog, registers) = (parts.registers.catalog().clone(), parts.registers.clone());
+        Self { catalog, registers, contended: KeyLocks::default() }
     }
 
     /// Judges a request by this node's copies of the records under `keys`. If `judge` refuses, the copies are
@@ -133,7 +137,7 @@ impl Records {
     ) -> BrokerResult<Arc<Record>> {
         let mut overtaken: Option<(ChangeError, Generation)> = None;
         let first = self.catalog.get(key);
-        let mut is_sure = false;
+        let (mut is_sure, mut turn) = (false, None);
         for _ in 0..TRIES_MAX {
             // After an attempt that may have succeeded, no failure means that nothing was stored.
             let unknown = overtaken.as_ref().map(|(error, _)| refusal_of_change(error));
@@ -165,7 +169,10 @@ impl Records {
             let (version, made) = (latest.map_or(0, |record| record.version), next.generation);
             match self.registers.change(key.clone(), version, next).await {
                 Ok(record) => return Ok(record),
-                Err(ChangeError::Conflict(_)) => is_sure = true,
+                Err(ChangeError::Conflict(_)) if turn.is_none() => {
+                    (is_sure, turn) = (true, Some(self.contended.take(key).await));
+                }
+                Err(ChangeError::Conflict(_)) => {}
                 // If this attempt did succeed, the rule has nothing to change next time.
                 Err(error @ ChangeError::Overtaken) => overtaken = Some((error, made)),
                 Err(error) => return Err(unknown.unwrap_or_else(|| refusal_of_change(&error))),

@@ -64,7 +64,7 @@ pub(super) struct Homes {
     /// The greatest counter of a ballot met so far.
     pub(super) counter: AtomicU64,
     /// Locks on records that are being changed here: one change runs after the other.
-    pub(super) turns: super::key_lock::Turns,
+    pub(super) turns: super::key_lock::KeyLocks,
     /// Names that this node was told to forget and could not, as a write about them was under way. The
     /// other members have forgotten them, so this node has to try again by itself.
     pub(super) left: Mutex<BTreeSet<Version>>,
@@ -107,7 +107,7 @@ impl Homes {
             floors,
             feed,
             counter: AtomicU64::new(0),
-            turns: super::key_lock::Turns::default(),
+            turns: super::key_lock::KeyLocks::default(),
             left: Mutex::default(),
             heard: Mutex::default(),
             hears: Notify::new(),

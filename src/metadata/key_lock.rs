@@ -7,20 +7,20 @@ use tokio::sync::Notify;
 
 /// The records that are being changed at this node.
 #[derive(Default)]
-pub(super) struct Turns {
+pub(crate) struct KeyLocks {
     taken: Mutex<BTreeMap<RecordKey, Arc<Notify>>>,
 }
 
 /// The lock on one record; released when this is dropped.
-pub(super) struct Turn<'a> {
-    turns: &'a Turns,
+pub(crate) struct KeyLock<'a> {
+    turns: &'a KeyLocks,
     key: RecordKey,
 }
 
-impl Turns {
+impl KeyLocks {
     /// Waits until no other change of the record runs at this node. The wait has no deadline of its own:
     /// each change has one, and so has the request that waits.
-    pub(super) async fn take(&self, key: &RecordKey) -> Turn<'_> {
+    pub(crate) async fn take(&self, key: &RecordKey) -> KeyLock<'_> {
         loop {
             let over = {
                 let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
@@ -29,7 +29,7 @@ impl Turns {
                     Some(over) => Arc::clone(over).notified_owned(),
                     None => {
                         taken.insert(key.clone(), Arc::default());
-                        return Turn { turns: self, key: key.clone() };
+                        return KeyLock { turns: self, key: key.clone() };
                     }
                 }
             };
@@ -38,7 +38,7 @@ impl Turns {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for KeyLock<'_> {
     fn drop(&mut self) {
         let mut taken = self.turns.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(over) = taken.remove(&self.key) {
@@ -55,7 +55,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_at_a_time_and_everybody_in_the_end() {
-        let turns = Turns::default();
+        let turns = KeyLocks::default();
         let key = RecordKey::new(Kind::Queue, "q");
         let (inside, done) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let work = || async {

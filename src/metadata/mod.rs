@@ -58,6 +58,7 @@ mod wire;
 pub use catalog::Catalog;
 pub use forget_names::Forgetting;
 pub use homes::HomesParts;
+pub(crate) use key_lock::KeyLocks;
 pub use layouts::Layouts;
 pub use registers::{ChangeError, Draft, OpenError, Registers};
 pub use wire::RECORDS_CALL;

@@ -387,6 +387,17 @@ async fn what_a_user_made_goes_with_the_user() {
     assert!(refused.is_err());
 }
 
+/// They all change the one record of the topic's readers.
+#[tokio::test]
+async fn many_subscriptions_of_one_topic_go_with_their_user() {
+    let (broker, root, _, eva) = scene().await;
+    for n in 0..100 {
+        put(&broker, &eva, &format!("s{n}"), &none()).await;
+    }
+    broker.objects.delete_user(&eva, "me", Owned::Delete, None).await.unwrap();
+    assert_eq!(names(&broker, &root).await, "");
+}
+
 #[tokio::test]
 async fn a_topic_and_its_subscriptions_may_go_at_once() {
     let (broker, _, ana, eva) = scene().await;
