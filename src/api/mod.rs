@@ -101,7 +101,7 @@ pub struct Shared {
     /// Proxies that are believed about where a request comes from.
     pub trusted_proxies: Vec<IpNet>,
     /// Places for event streams and WebSockets.
-    pub places: push::Places,
+    pub places: push::PushSlots,
     parsers: parsers::Parsers,
 }
 
@@ -139,7 +139,7 @@ pub fn endpoint_behind(
         max_body_bytes: app.max_body_bytes,
         cors_origins: app.cors_origins,
         trusted_proxies: app.trusted_proxies,
-        places: push::Places::default(),
+        places: push::PushSlots::default(),
         parsers: parsers::Parsers::new(app.spawn),
     };
     middleware::Front { inner: gate(routes), app: Arc::new(app) }.boxed()

@@ -26,12 +26,12 @@ const TWO_CLUSTERS: &str = "another cluster has the same cluster.name and secret
 
 /// The other seeds, each with the connection over which it was asked last.
 pub(super) struct Seeds {
-    lines: BTreeMap<String, Option<Line>>,
+    lines: BTreeMap<String, Option<SeedConnection>>,
     dialer: Dialer,
     addresses: watch::Sender<Addresses>,
 }
 
-struct Line {
+struct SeedConnection {
     node: NodeId,
     found: Whereabouts,
     client: Client,
@@ -147,7 +147,11 @@ fn heed(known: &mut Addresses, members: &Members, named: &BTreeSet<NodeId>, me: 
 }
 
 /// Asks one seed, over the connection that is there or a new one. The error is for people.
-async fn ask(dialer: &Dialer, seed: &str, line: &mut Option<Line>) -> Result<Shown, String> {
+async fn ask(
+    dialer: &Dialer,
+    seed: &str,
+    line: &mut Option<SeedConnection>,
+) -> Result<Shown, String> {
     let open = match line.take().filter(|line| line.client.is_open()) {
         Some(line) => line,
         None => connect(dialer, seed).await?,
@@ -164,14 +168,14 @@ async fn ask(dialer: &Dialer, seed: &str, line: &mut Option<Line>) -> Result<Sho
     Ok(shown)
 }
 
-async fn connect(dialer: &Dialer, seed: &str) -> Result<Line, String> {
+async fn connect(dialer: &Dialer, seed: &str) -> Result<SeedConnection, String> {
     let addresses = dialer.net.resolve(seed).await.map_err(|error| error.to_string())?;
     let mut why = "the name has no address".to_owned();
     for at in addresses {
         match dialer.knock(at).await {
             Ok((client, far)) => {
                 let found = Whereabouts { at, boot: far.boot };
-                return Ok(Line { node: far.node, found, client });
+                return Ok(SeedConnection { node: far.node, found, client });
             }
             Err(error) => why = error.to_string(),
         }

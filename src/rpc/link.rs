@@ -30,17 +30,17 @@ pub struct LinkParts {
 
 /// A link to one other node.
 pub struct Link {
-    lines: [Arc<Line>; Class::ALL.len()],
+    lines: [Arc<ClassConnection>; Class::ALL.len()],
 }
 
 impl Link {
     /// A link; it connects when it is called.
     #[must_use]
     pub fn new(parts: &LinkParts) -> Arc<Self> {
-        Arc::new(Self { lines: Class::ALL.map(|class| Line::new(parts.clone(), class)) })
+        Arc::new(Self { lines: Class::ALL.map(|class| ClassConnection::new(parts.clone(), class)) })
     }
 
-    fn line(&self, class: Class) -> &Arc<Line> {
+    fn line(&self, class: Class) -> &Arc<ClassConnection> {
         let at = Class::ALL.iter().position(|c| *c == class);
         &self.lines[at.expect("every class is in the list of all")]
     }
@@ -78,20 +78,20 @@ enum State {
 }
 
 /// The connection of one class.
-struct Line {
+struct ClassConnection {
     parts: LinkParts,
     class: Class,
     begun: AtomicBool,
     /// Looked up once: finding a metric by name costs as much as a frame.
     calls: Counter,
     bytes: Counter,
-    /// Written by [`Line::keep`] alone.
+    /// Written by [`ClassConnection::keep`] alone.
     state: watch::Sender<State>,
 }
 
 /// Resets the line when the task that keeps it ends.
 struct Keeps {
-    line: Arc<Line>,
+    line: Arc<ClassConnection>,
     /// The far node has no address any more; else this node stops.
     is_gone: bool,
 }
@@ -117,7 +117,7 @@ impl Drop for Keeps {
     }
 }
 
-impl Line {
+impl ClassConnection {
     fn new(parts: LinkParts, class: Class) -> Arc<Self> {
         let (state, _) = watch::channel(State::Dialing { again: false });
         let name = class.name();

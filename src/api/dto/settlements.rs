@@ -240,10 +240,14 @@ impl SettlementRequest {
 
     /// The places of the verdicts to come, and what to ask of the broker, in the same order.
     #[must_use]
-    pub fn split(self) -> (Vec<Place>, Vec<Settlement>) {
+    pub fn split(self) -> (Vec<ReceiptPosition>, Vec<Settlement>) {
         let places = self
             .receipts()
-            .map(|(action, index, receipt)| Place { action, index, receipt: receipt.to_owned() })
+            .map(|(action, index, receipt)| ReceiptPosition {
+                action,
+                index,
+                receipt: receipt.to_owned(),
+            })
             .collect();
         let acks = self.ack.into_iter().flatten();
         let acks = acks.map(|receipt| Settlement::new(receipt, Action::Ack));
@@ -259,7 +263,7 @@ impl SettlementRequest {
 }
 
 /// Which receipt of a request a verdict is about.
-pub struct Place {
+pub struct ReceiptPosition {
     /// The list.
     pub action: SettlementAction,
     /// The place in it.
@@ -345,7 +349,7 @@ pub fn judge(verdict: Verdict) -> Result<Option<Lease>, (&'static str, Problem)>
 impl SettlementResult {
     /// The verdict on the receipt at a place, and the problem when it is not done.
     #[must_use]
-    pub fn new(place: Place, verdict: Verdict) -> (Self, Option<Problem>) {
+    pub fn new(place: ReceiptPosition, verdict: Verdict) -> (Self, Option<Problem>) {
         let (status, lease, problem) = match judge(verdict) {
             Ok(lease) => ("done", lease, None),
             Err((word, problem)) => (word, None, Some(problem)),

@@ -16,31 +16,31 @@ use crate::base::shares::{Share, Shares};
 use crate::broker::refusal::Refusal;
 
 /// The node's places for open streams and connections: they hold no slot of those for requests.
-pub struct Places(Shares<UserId>);
+pub struct PushSlots(Shares<UserId>);
 
-impl Default for Places {
+impl Default for PushSlots {
     fn default() -> Self {
         Self(Shares::new(limits::PUSH_CONNECTIONS_MAX))
     }
 }
 
 /// A place for an open stream or connection, until it is dropped.
-pub(super) struct Place {
+pub(super) struct PushSlot {
     kind: &'static str,
     _share: Share<UserId>,
 }
 
-impl Places {
+impl PushSlots {
     /// Takes a place for a user.
-    fn take(&self, user: UserId, kind: &'static str) -> Result<Place, Problem> {
+    fn take(&self, user: UserId, kind: &'static str) -> Result<PushSlot, Problem> {
         let why = "you have your share of the event streams and WebSockets that may be open";
         let share = self.0.take(user).ok_or(Refusal::Overloaded { why })?;
         metrics::gauge!("tertulia_push_connections", "kind" => kind).increment(1.0);
-        Ok(Place { kind, _share: share })
+        Ok(PushSlot { kind, _share: share })
     }
 }
 
-impl Drop for Place {
+impl Drop for PushSlot {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_push_connections", "kind" => self.kind).decrement(1.0);
     }
