@@ -8,7 +8,7 @@ Each attack meets a new node, on a port that the system chooses. Unless an attac
 has the attacker's address. Needs Linux, Python's standard library, and 12,000 open files.
 """
 
-import base64, contextlib, http.client, json, multiprocessing, os, resource, socket, ssl, struct
+import base64, contextlib, http.client, json, multiprocessing, os, re, resource, socket, ssl, struct
 import subprocess, sys, tempfile, threading, time
 
 MIB = 1 << 20
@@ -16,7 +16,7 @@ PASSWORD = "correct horse"
 # src/base/limits.rs: what one address gets without credentials, and what one user gets.
 STRANGER, USER = (32 + 16) // 2 * MIB, 768 // 2 * MIB
 # Buffers of a connection, and what the allocator and the store's caches keep whoever is the client.
-CONNECTION, SLACK = 200 << 10, 64 * MIB
+CONNECTION, IDLE_CONNECTION, SLACK = 200 << 10, 32 << 10, 64 * MIB
 HASHES, CACHES = 2 * 128 * MIB, (64 + 64 + 64 + 32) * MIB
 # The victim's p99 may be ten times the calm one. Below this many seconds it measures the machine's scheduler.
 CALM_P99_MIN = 0.025
@@ -28,9 +28,9 @@ ATTACKS = {}
 class Node:
     """A broker with the users `victim` (its administrator) and `mallory`, each with a queue of that name."""
 
-    def __init__(self, binary, folder):
-        self.data, self.held = os.path.join(folder, "data"), []
-        settings = {"DATA_DIR": self.data, "HTTP__LISTEN": "127.0.0.1:0", "CLUSTER__LISTEN": "127.0.0.1:0"}
+    def __init__(self, binary, folder, more=()):
+        self.data, self.held, self.others = os.path.join(folder, "data"), [], []
+        settings = {"DATA_DIR": self.data, "HTTP__LISTEN": "127.0.0.1:0", "CLUSTER__LISTEN": "127.0.0.1:0"} | dict(more)
         env = {name: value for name, value in os.environ.items() if not name.startswith("TERTULIA_")}
         env |= {f"TERTULIA_{name}": value for name, value in settings.items()}
         self.log = os.path.join(folder, "log")
@@ -38,6 +38,9 @@ class Node:
             self.process = subprocess.Popen([binary], env=env, stdout=subprocess.PIPE, stderr=log, text=True)
         line = next(line for line in self.process.stdout if line.split()[:1] == ["API"])
         self.port = int(line.rsplit(":", 1)[1].split("/")[0])
+        with open(self.log) as log:
+            ports = re.findall(r"other nodes reach this one at=\S+:(\d+)", log.read())
+        self.peers = ports and ("127.0.0.1", int(ports[0]))
         self.tokens, self.tls = {}, {}
         for protocol in ("http/1.1", "h2"):
             self.tls[protocol] = ssl.create_default_context(cafile=os.path.join(self.data, "ca.pem"))
@@ -99,10 +102,7 @@ class Node:
         return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
 
     def until(self, name, least):
-        ends = time.monotonic() + 25
-        while (value := self.metric(name)) < least:
-            assert time.monotonic() < ends, f"{name} stays at {value}, below {least}"
-            time.sleep(0.05)
+        eventually(f"{name} reaches {least}", lambda: self.metric(name) >= least)
 
     def memory(self, field):
         with open(f"/proc/{self.process.pid}/status") as status:
@@ -111,6 +111,13 @@ class Node:
     def forget_peak(self):
         with open(f"/proc/{self.process.pid}/clear_refs", "w") as file:
             file.write("5")
+
+
+def eventually(what, holds):
+    ends = time.monotonic() + 25
+    while not holds():
+        assert time.monotonic() < ends, f"not in time: {what}"
+        time.sleep(0.05)
 
 
 def frame(kind, flags, stream, payload=b""):
@@ -176,7 +183,7 @@ def parsed_values(node):
     node.must(422, "POST", "/v1/queues/mallory/messages", message, "mallory")
 
 
-@attack(6 * 5 * 20 * MIB)
+@attack(USER)
 def slow_parsing(node):
     """Bodies that take longest to read: nothing but escapes, and a mistake at the very end."""
     body = b'{"messages":[{"body":"' + b"\\n" * (10 * MIB) + b'","no such field":0}]}'
@@ -278,16 +285,51 @@ def connections(node):
         assert time.monotonic() - began < 3, "a new client waits until idle connections time out"
 
 
-@attack(1_000 * CONNECTION)
+@attack(STRANGER + 1_000 * IDLE_CONNECTION)
 def heads_that_never_end(node):
-    """They lie in the buffers of connections, which only the share of connections bounds."""
-    head = block([(f"x-{n}", "a" * 1_000) for n in range(15)])
+    """In HTTP/2 each byte of these heads stands for a whole field."""
+    fields = frame(HEADERS, 0, 1, b"\x93" * 3_000)
     yield
     for _ in range(500):
-        node.held.append(node.connect())
-        node.held[-1].sendall(b"GET /livez HTTP/1.1\r\nx: " + b"a" * 60_000)
-        node.http2().sendall(frame(HEADERS, 0, 1, head) + frame(CONTINUATION, 0, 1, head) * 5)
+        with contextlib.suppress(OSError):
+            node.held.append(node.connect(source="127.0.0.2"))
+            node.held[-1].sendall(b"GET /livez HTTP/1.1\r\nx: " + b"a" * 60_000)
+        with contextlib.suppress(OSError):
+            node.http2(source="127.0.0.2").sendall(fields)
+    node.until('tertulia_http_refused_total{reason="memory_full"', 900)
     node.must(200, "GET", "/readyz")
+
+
+@attack(STRANGER)
+def handshakes_of_strangers(node):
+    """A new node reaches `cluster.listen` and joins, while a stranger begins handshakes there without end."""
+    folder, stop = os.path.join(os.path.dirname(node.data), "new"), threading.Event()
+    os.mkdir(folder)
+    def begin():
+        node.held.append(socket.create_connection(node.peers, 20, ("127.0.0.2", 0)))
+        # The first bytes of a ClientHello that says it has 60,000.
+        with contextlib.suppress(OSError):
+            node.held[-1].sendall(b"\x16\x03\x01\x3e\x80\x01\x00\xea\x60" + bytes(15_000))
+    def flood():
+        while not stop.wait(0.005) and len(node.held) < 10_000:
+            begin()
+    yield
+    for _ in range(2_000):
+        begin()
+    flooding = threading.Thread(target=flood)
+    flooding.start()
+    try:
+        with socket.create_server(("127.0.0.3", 0)) as spare:
+            own = "%s:%d" % spare.getsockname()
+        settings = {"SECRET_FILE": os.path.join(node.data, "secret"), "CLUSTER__LISTEN": own,
+                    "CLUSTER__SEEDS": "%s:%d,%s" % (*node.peers, own), "CLUSTER__BOOTSTRAP_EXPECT": "2"}
+        node.others.append(new := Node(node.process.args[0], folder, settings))
+        join = ("POST", "/v1/cluster/layout/changes", {"kind": "join", "node": new.call("GET", "/readyz")[1]["node"]})
+        eventually("the new node is known", lambda: node.call(*join, "victim")[0] == 202)
+        eventually("the new node is a member", lambda: new.call("GET", "/readyz")[0] == 200)
+    finally:
+        stop.set()
+        flooding.join()
 
 
 @attack(STRANGER)
@@ -418,8 +460,9 @@ def started(binary):
         try:
             yield node
         finally:
-            node.process.kill()
-            node.process.wait()
+            for each in (node, *node.others):
+                each.process.kill()
+                each.process.wait()
             for stream in node.held:
                 stream.close()
 

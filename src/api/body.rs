@@ -5,6 +5,7 @@ use super::context::Here;
 use super::dto::objects::Strict;
 use super::dto::validate::{Faults, Validate};
 use super::problem::{Problem, cut};
+use crate::base::seams::long_work;
 use poem::http::StatusCode;
 use poem::http::header::{CONTENT_TYPE, ETAG, HeaderValue};
 use poem::{IntoResponse, Request, RequestBody, Response};
@@ -141,23 +142,30 @@ fn field_fault(path: &str, message: &str) -> Problem {
 pub struct JsonResponse<T> {
     status: StatusCode,
     etag: Option<String>,
+    /// Bytes of the messages in `value`.
+    payload_bytes: usize,
     value: T,
 }
 
 impl<T> JsonResponse<T> {
     /// 200.
     pub fn ok(value: T) -> Self {
-        Self { status: StatusCode::OK, etag: None, value }
+        Self { status: StatusCode::OK, etag: None, payload_bytes: 0, value }
     }
 
     /// 201.
     pub fn created(value: T) -> Self {
-        Self { status: StatusCode::CREATED, etag: None, value }
+        Self { status: StatusCode::CREATED, etag: None, payload_bytes: 0, value }
     }
 
     /// 202.
     pub fn accepted(value: T) -> Self {
-        Self { status: StatusCode::ACCEPTED, etag: None, value }
+        Self { status: StatusCode::ACCEPTED, etag: None, payload_bytes: 0, value }
+    }
+
+    /// 200, with messages of so many bytes: many are encoded beside the runtime's other tasks.
+    pub fn with_messages(value: T, payload_bytes: usize) -> Self {
+        Self { payload_bytes, ..Self::ok(value) }
     }
 
     /// With the header `ETag`.
@@ -170,7 +178,8 @@ impl<T> JsonResponse<T> {
 
 impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
     fn into_response(self) -> Response {
-        let body = serde_json::to_vec(&self.value).expect("answers are plain data");
+        let body = long_work(self.payload_bytes, || serde_json::to_vec(&self.value))
+            .expect("answers are plain data");
         let mut response = Response::builder().status(self.status).content_type(JSON).body(body);
         if let Some(etag) = self.etag.and_then(|etag| HeaderValue::try_from(etag).ok()) {
             response.headers_mut().insert(ETAG, etag);

@@ -1,7 +1,7 @@
 //! Where bodies and frames are parsed. A large one takes tenths of a second, so it must not occupy a thread
 //! of the runtime: every other request on that thread would wait.
 
-use crate::base::limits::{LARGE_PARSES_AT_ONCE, SMALL_PARSE_BYTES_MAX};
+use crate::base::limits::{LARGE_PARSES_AT_ONCE, SHORT_WORK_BYTES_MAX};
 use crate::base::seams::{Spawn, blocking};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -23,7 +23,7 @@ impl Parsers {
         bytes: usize,
         parse: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        if bytes <= SMALL_PARSE_BYTES_MAX {
+        if bytes <= SHORT_WORK_BYTES_MAX {
             return parse();
         }
         let turn = self.turns.clone().acquire_owned().await;

@@ -52,6 +52,13 @@ pub const REFUSALS_BYTES_MAX: usize = 16 << 20;
 /// Bytes that a request, a WebSocket or a consumer is charged for its tasks and buffers, beside its head and
 /// its body. `tests/attacks.py BINARY figures` measures what a waiting request takes.
 pub const REQUEST_BYTES: usize = 32 << 10;
+/// How many times its size a complete body is charged: it is parsed, sealed and written while it is kept.
+pub const BODY_COST: usize = 4;
+/// Bytes of an unfinished head that a connection holds without being charged: one frame of HTTP/2.
+pub const SMALL_HEAD_BYTES_MAX: usize = 16 << 10;
+/// Bytes that a larger head is charged, as a stranger's, until it is complete. In HTTP/2 a single byte may stand
+/// for a whole field, so the bytes that have arrived say nothing of the table that is built from them.
+pub const LARGE_HEAD_BYTES: usize = 8 * HEADER_BYTES_MAX;
 /// Bytes that an answer is charged until it is read, beside its body.
 pub const ANSWER_BYTES: usize = 4 << 10;
 /// Bytes of request bodies that an HTTP/2 client may send on one connection before the node reads them.
@@ -63,8 +70,8 @@ pub const ANSWER_SLICE_BYTES: usize = 64 << 10;
 pub const LARGE_READS_BYTES_MAX: usize = 32 << 20;
 /// Bytes up to which a read from the disk does not count as large.
 pub const SMALL_READ_BYTES_MAX: usize = 256 << 10;
-/// Bytes up to which a body or a frame is parsed on a thread of the runtime.
-pub const SMALL_PARSE_BYTES_MAX: usize = 256 << 10;
+/// Bytes up to which parsing, sealing, opening and encoding keep a thread of the runtime from its other tasks.
+pub const SHORT_WORK_BYTES_MAX: usize = 256 << 10;
 /// Larger bodies and frames that are being parsed at once; further ones wait.
 pub const LARGE_PARSES_AT_ONCE: usize = 4;
 /// Time an operation may take, waits for messages apart [R54].

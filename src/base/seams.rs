@@ -126,6 +126,17 @@ pub async fn blocking<T: Send + 'static>(
     result.await.expect("blocking work ends with a result")
 }
 
+/// Runs `work` over so many bytes. If they are many, another thread takes over the runtime's other tasks
+/// meanwhile. A runtime of one thread, such as a simulation's, just runs it.
+pub fn long_work<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    use tokio::runtime::{Handle, RuntimeFlavor};
+    let has_threads = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
+    if bytes > super::limits::SHORT_WORK_BYTES_MAX && Handle::try_current().is_ok_and(has_threads) {
+        return tokio::task::block_in_place(work);
+    }
+    work()
+}
+
 /// The operating system's TCP.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemNet;

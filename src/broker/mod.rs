@@ -101,6 +101,8 @@ pub struct BrokerParts {
     pub cluster: ClusterParts,
     /// The node's background workers and their states.
     pub roster: Arc<Roster>,
+    /// The memory that clients make this node hold.
+    pub memory: Memory,
     /// Settings.
     pub settings: BrokerSettings,
 }
@@ -129,7 +131,7 @@ impl Broker {
         let records = Arc::new(Records::new(parts));
         let access = Arc::new(Access::new(parts, &records));
         let objects = Arc::new(Objects::new(parts, &records, &access));
-        let memory = Memory::default();
+        let memory = parts.memory.clone();
         let messages = Arc::new(Messaging::new(parts, &records, &access, &objects, &memory));
         let cluster = Arc::new(ClusterControl::new(parts, &access));
         Self {

@@ -104,6 +104,7 @@ fn broker_on(
         registers,
         receipts: Arc::new(ReceiptSealer::new(&keys, ME, Boot(1), &SystemRng)),
         stopping: CancellationToken::new(),
+        memory: crate::base::memory::Memory::default(),
         keys,
         passwords: Arc::new(Passwords::new(4, Arc::new(SystemSpawn), rng.clone())),
         clock: clock.clone(),

@@ -2,6 +2,7 @@
 //! refused is answered at once; what a client still sends of it is then read and thrown away for
 //! a while, because a socket closed over unread bytes takes the answer with it.
 
+use super::upgraded::Upgrades;
 use crate::base::limits;
 use crate::base::memory::{Account, MemoryFull, Reservation};
 use crate::base::seams::Spawn;
@@ -117,7 +118,7 @@ impl ReadBody {
         if declared.is_some_and(|bytes| bytes > limit) {
             // A client that asks before sending (`Expect: 100-continue`) has been answered: nothing comes.
             if !request.headers().contains_key(header::EXPECT) {
-                self.discard(frames);
+                self.discard(request, frames);
             }
             return Err(BodyRefusal::TooLarge(BodyTooLarge { limit }));
         }
@@ -131,7 +132,7 @@ impl ReadBody {
             Ok(bytes) => request.set_body(bytes),
             Err(refusal) => {
                 if matches!(refusal, BodyRefusal::TooLarge(_) | BodyRefusal::Full) {
-                    self.discard(frames);
+                    self.discard(request, frames);
                 }
                 return Err(refusal);
             }
@@ -142,8 +143,13 @@ impl ReadBody {
     }
 
     /// Reads on beside the answer, within bounds, so that the client gets to read the answer.
-    fn discard(&self, frames: Frames) {
-        self.spawn.task(Box::pin(throw_away(frames, self.options)));
+    fn discard(&self, request: &Request, frames: Frames) {
+        let reading = throw_away(frames, self.options);
+        match request.data::<Upgrades>() {
+            // In HTTP/1.1 the connection has to know that these bytes are no head.
+            Some(connection) => connection.serve(reading),
+            None => self.spawn.task(Box::pin(reading)),
+        }
     }
 }
 
@@ -197,8 +203,7 @@ async fn collect(
         }
         body.extend_from_slice(&frame);
     }
-    // The values that are parsed from the body take as much again.
-    held.grow_to(2 * body.len()).map_err(|MemoryFull| BodyRefusal::Full)?;
+    held.grow_to(limits::BODY_COST * body.len()).map_err(|MemoryFull| BodyRefusal::Full)?;
     Ok(Bytes::from(body))
 }
 
@@ -335,8 +340,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_bodies_of_one_account_are_bounded() {
-        let (read, memory) =
-            (ReadBody::new(small(), Arc::new(SystemSpawn)), Memory::new(0, 32_768));
+        let (read, memory) = (
+            ReadBody::new(small(), Arc::new(SystemSpawn)),
+            Memory::new(0, 4 * limits::BODY_COST * 4_096),
+        );
         let hold = make(|request| async move {
             let _request: Request = request;
             std::future::pending::<()>().await;

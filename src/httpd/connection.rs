@@ -6,6 +6,7 @@ use super::upgraded::Upgrades;
 use super::{App, Options, refusal, tls};
 use crate::base::connections::Admitted;
 use crate::base::limits::HTTP2_WINDOW_BYTES;
+use crate::base::memory::Account;
 use crate::base::seams::{Spawn, Stream};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -44,16 +45,16 @@ pub(super) struct Door {
 }
 
 /// An open connection: counted, and holding one of the listener's places.
-struct Place(Admitted);
+struct OpenConnection(Admitted);
 
-impl Place {
+impl OpenConnection {
     fn new(admitted: Admitted) -> Arc<Self> {
         metrics::gauge!("tertulia_http_connections").increment(1.0);
         Arc::new(Self(admitted))
     }
 }
 
-impl Drop for Place {
+impl Drop for OpenConnection {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_http_connections").decrement(1.0);
     }
@@ -67,7 +68,7 @@ impl Door {
         far: SocketAddr,
         admitted: Admitted,
     ) {
-        let place = Place::new(admitted);
+        let place = OpenConnection::new(admitted);
         tokio::select! {
             biased;
             () = self.talk(stream, far, &place) => {}
@@ -77,10 +78,15 @@ impl Door {
         }
     }
 
-    async fn talk(self: &Arc<Self>, stream: Box<dyn Stream>, far: SocketAddr, place: &Arc<Place>) {
+    async fn talk(
+        self: &Arc<Self>,
+        stream: Box<dyn Stream>,
+        far: SocketAddr,
+        place: &Arc<OpenConnection>,
+    ) {
         // Before its first bytes a connection has asked for nothing: a stop ends it at once.
         let opened = tokio::select! {
-            opened = self.open(stream) => opened,
+            opened = self.open(stream, far) => opened,
             () = self.stop.cancelled() => return,
         };
         let ended = match opened {
@@ -97,7 +103,11 @@ impl Door {
         }
     }
 
-    async fn open(&self, stream: Box<dyn Stream>) -> io::Result<(Protocol, ClientStream)> {
+    async fn open(
+        &self,
+        stream: Box<dyn Stream>,
+        far: SocketAddr,
+    ) -> io::Result<(Protocol, ClientStream)> {
         let stream = match &self.tls {
             Some(acceptor) => {
                 tls::shake_hands(acceptor, stream, self.options.handshake_time).await?
@@ -106,7 +116,8 @@ impl Door {
         };
         // hyper's own look at the first bytes has no time limit, and with HTTP/2 agreed on in the
         // handshake it waits for the preface without one.
-        let first = first_bytes(stream, self.options.stall_time);
+        let stranger = self.options.memory.of_stranger(far.ip());
+        let first = first_bytes(stream, self.options.stall_time, stranger);
         tokio::time::timeout(self.options.header_time, first).await?
     }
 
@@ -114,7 +125,7 @@ impl Door {
         self: &Arc<Self>,
         mut stream: ClientStream,
         far: SocketAddr,
-        place: &Arc<Place>,
+        place: &Arc<OpenConnection>,
     ) -> Ended {
         let answering = Answering::default();
         let app = self.app.clone();
@@ -143,10 +154,11 @@ impl Door {
 
     async fn serve_http2(
         self: &Arc<Self>,
-        stream: ClientStream,
+        mut stream: ClientStream,
         far: SocketAddr,
-        place: &Arc<Place>,
+        place: &Arc<OpenConnection>,
     ) -> Ended {
+        stream.watch_frames();
         let mut builder = http2::Builder::new(Executor(self.clone()));
         // Up to twice the bound there is an answer with a body, above it a bare one.
         let header_bytes_max = self.options.header_bytes_max.saturating_mul(2);
@@ -240,6 +252,7 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 async fn first_bytes(
     mut stream: Box<dyn Stream>,
     stall_time: Duration,
+    stranger: Account,
 ) -> io::Result<(Protocol, ClientStream)> {
     let mut seen = Vec::with_capacity(HTTP2_PREFACE.len());
     let protocol = loop {
@@ -254,7 +267,7 @@ async fn first_bytes(
             break Protocol::Http2;
         }
     };
-    Ok((protocol, Guarded::new(Bytes::from(seen), stream, stall_time)))
+    Ok((protocol, Guarded::new(Bytes::from(seen), stream, stall_time, stranger)))
 }
 
 /// Runs the requests of an HTTP/2 connection as tasks of their own, counted and cut like the connection.

@@ -2,7 +2,10 @@
 //! client that takes nothing of its answer for too long, or does not end a header that it began, is
 //! disconnected. A client whose header is refused gets the endpoint's answer, not hyper's.
 
+use super::heads::{FrameWatch, HeadCharge};
 use super::refusal::{self, Bare, HeadRefusal};
+use crate::base::limits::SMALL_HEAD_BYTES_MAX;
+use crate::base::memory::Account;
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use std::future::Future;
@@ -63,18 +66,26 @@ struct HeaderWatch {
     requests: usize,
     /// Runs while a header has begun and not ended.
     begun: Option<Pin<Box<Sleep>>>,
+    /// Bytes that were read since it has begun.
+    bytes: usize,
 }
 
 impl HeaderWatch {
+    /// Whether many bytes were read, and no request has come of them.
+    fn is_in_large_head(&self) -> bool {
+        self.bytes > SMALL_HEAD_BYTES_MAX && self.requests == self.answering.begun()
+    }
+
     /// Sees a read that brought `bytes`.
     fn see(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
         let requests = self.answering.begun();
         if requests != self.requests {
-            (self.requests, self.begun) = (requests, None);
+            (self.requests, self.begun, self.bytes) = (requests, None, 0);
         }
         if self.answering.now() {
             return Poll::Pending;
         }
+        self.bytes = self.bytes.saturating_add(bytes);
         if self.begun.is_none() && bytes > 0 {
             self.begun = Some(Box::pin(tokio::time::sleep(self.time)));
         }
@@ -94,20 +105,29 @@ pub(super) struct Guarded<S> {
     /// Runs while the far end takes nothing.
     stalled: Option<Pin<Box<Sleep>>>,
     headers: Option<HeaderWatch>,
+    frames: Option<FrameWatch>,
+    charge: HeadCharge,
     refuse: Option<Refuse>,
     /// The last thing that is written.
     refusal: Option<HeadRefusal>,
 }
 
 impl<S> Guarded<S> {
-    pub(super) fn new(front: Bytes, inner: S, stall_time: Duration) -> Self {
-        let (stalled, headers, refuse, refusal) = (None, None, None, None);
-        Self { front, inner, stall_time, stalled, headers, refuse, refusal }
+    /// `stranger`: the account that pays for large heads.
+    pub(super) fn new(front: Bytes, inner: S, stall_time: Duration, stranger: Account) -> Self {
+        let (stalled, headers, frames, refuse, refusal) = (None, None, None, None, None);
+        let charge = HeadCharge::new(stranger);
+        Self { front, inner, stall_time, stalled, headers, frames, charge, refuse, refusal }
+    }
+
+    /// Notes that the bytes which were put back are the preface of HTTP/2.
+    pub(super) fn watch_frames(&mut self) {
+        self.frames = Some(FrameWatch::after(self.front.len()));
     }
 
     /// Bounds the time of each HTTP/1.1 header, and answers those that hyper refuses.
     pub(super) fn watch_headers(&mut self, time: Duration, answering: Answering, refuse: Refuse) {
-        self.headers = Some(HeaderWatch { time, answering, requests: 0, begun: None });
+        self.headers = Some(HeaderWatch { time, answering, requests: 0, begun: None, bytes: 0 });
         self.refuse = Some(refuse);
     }
 
@@ -167,9 +187,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // Before the read: hyper has parsed all earlier bytes, and asks for more.
+        let is_large = self.headers.as_ref().is_some_and(HeaderWatch::is_in_large_head)
+            || self.frames.as_ref().is_some_and(FrameWatch::is_in_large_head);
+        self.charge.set(is_large)?;
         let before = out.filled().len();
         let poll = self.poll_bytes(cx, out);
         let bytes = out.filled().len() - before;
+        if let Some(frames) = &mut self.frames {
+            frames.see(&out.filled()[before..]);
+        }
         let late = self.headers.as_mut().is_some_and(|watch| watch.see(cx, bytes).is_ready());
         if late {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -238,12 +265,17 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+    fn stranger() -> Account {
+        crate::base::memory::Memory::default().of_stranger([192, 0, 2, 1].into())
+    }
+
     #[tokio::test]
     async fn bytes_put_back_are_read_first() {
         let (mut far, near) = tokio::io::duplex(64);
         far.write_all(b"world").await.unwrap();
         drop(far);
-        let mut near = Guarded::new(Bytes::from_static(b"hello "), near, Duration::from_secs(1));
+        let mut near =
+            Guarded::new(Bytes::from_static(b"hello "), near, Duration::from_secs(1), stranger());
         let mut text = String::new();
         near.read_to_string(&mut text).await.unwrap();
         assert_eq!(text, "hello world");
@@ -262,7 +294,8 @@ mod tests {
     #[tokio::test]
     async fn a_header_has_its_time_from_its_first_byte() {
         let (mut far, near) = tokio::io::duplex(64);
-        let mut near = Guarded::new(Bytes::from_static(b"a"), near, Duration::from_secs(1));
+        let mut near =
+            Guarded::new(Bytes::from_static(b"a"), near, Duration::from_secs(1), stranger());
         let answering = Answering::default();
         let refuse: Refuse = Box::new(|_| Box::pin(async { Bytes::new() }));
         near.watch_headers(Duration::from_millis(20), answering.clone(), refuse);
@@ -287,7 +320,7 @@ mod tests {
     #[tokio::test]
     async fn a_far_end_that_takes_nothing_is_let_go() {
         let (far, near) = tokio::io::duplex(4);
-        let mut near = Guarded::new(Bytes::new(), near, Duration::from_millis(20));
+        let mut near = Guarded::new(Bytes::new(), near, Duration::from_millis(20), stranger());
         let outcome = near.write_all(b"more than four").await;
         assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(far);

@@ -12,6 +12,7 @@
 mod answers;
 pub mod body;
 mod connection;
+mod heads;
 pub mod in_flight;
 mod io;
 pub mod refusal;
@@ -20,6 +21,7 @@ pub mod upgraded;
 
 use crate::base::connections::Connections;
 use crate::base::limits;
+use crate::base::memory::Memory;
 use crate::base::seams::{Listener, Spawn, Stream};
 use connection::Door;
 use ipnet::IpNet;
@@ -35,8 +37,10 @@ use tokio_util::task::TaskTracker;
 pub type App = Arc<dyn DynEndpoint<Output = Response>>;
 
 /// What a listener allows its clients.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Options {
+    /// The node's memory for clients: large heads are charged to it.
+    pub memory: Memory,
     /// Open connections, shared by address.
     pub connections_max: usize,
     /// Addresses that stand for many clients, and may take more than one address's share.
@@ -59,6 +63,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
+            memory: Memory::default(),
             connections_max: limits::CONNECTIONS_MAX,
             proxies: Vec::new(),
             header_bytes_max: limits::HEADER_BYTES_MAX,

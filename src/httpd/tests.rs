@@ -416,7 +416,9 @@ fn with_limit(body_bytes_max: usize) -> App {
 #[tokio::test]
 async fn a_client_still_sending_sees_the_413_and_may_go_on() {
     const SIZE: usize = 32 << 20;
-    let running = serve(with_limit(1 << 20), Options::default(), GRACE).await;
+    // There is no memory for large heads: the rest of the body must not be taken for one.
+    let options = Options { memory: Memory::new(0, 0), ..Options::default() };
+    let running = serve(with_limit(1 << 20), options, GRACE).await;
     let (mut read, mut write) = TcpStream::connect(running.at).await.unwrap().into_split();
     // Like many clients: all is written before the first byte of the answer is read.
     let head = format!("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: {SIZE}\r\n\r\n");

@@ -8,6 +8,7 @@ use super::start_error::StartError;
 use super::wiring::spawn_worker;
 use crate::api::{Readiness, Starting};
 use crate::base::ids::NodeId;
+use crate::base::memory::Memory;
 use crate::base::seams::Spawn;
 use crate::config::Settings;
 use crate::httpd::{Httpd, Options};
@@ -36,6 +37,8 @@ pub(super) struct Entrance {
     pub server: TaskTracker,
     /// Spawns tasks that end with the workers.
     pub spawn: Arc<dyn Spawn>,
+    /// The memory that clients make this node hold.
+    pub memory: Memory,
     /// The state of each worker.
     pub roster: Arc<Roster>,
     /// Asks the worker of the certificate to look now; empty where there is none.
@@ -78,18 +81,33 @@ impl Entrance {
         });
         let (local, stopping) = (listener.local_addr(), CancellationToken::new());
         let server = TaskTracker::new();
+        let options =
+            Options { proxies: settings.http.trusted_proxies.clone(), ..Options::default() };
+        let memory = options.memory.clone();
         let serving = Httpd::serve(
             listener,
             tls,
             starting.app(),
-            Options { proxies: settings.http.trusted_proxies.clone(), ..Options::default() },
+            options,
             parts.spawn.clone(),
             stopping.clone(),
             settings.shutdown.grace,
         );
         parts.spawn.task(Box::pin(server.track_future(serving)));
         let spawn = Arc::new(own);
-        Ok(Self { local, ready, starting, stopping, workers, tasks, server, spawn, look, roster })
+        Ok(Self {
+            local,
+            ready,
+            starting,
+            stopping,
+            workers,
+            tasks,
+            server,
+            spawn,
+            look,
+            roster,
+            memory,
+        })
     }
 
     /// Guards that end all that runs when they are dropped.

@@ -82,7 +82,6 @@ pub(super) fn assemble(
     let Born { identity, boot, start, starts, store, catalog, service, .. } = born;
     let (clock, hlc, damaged) = (born.clock, born.hlc, born.damaged);
     let (tasks, workers) = (entrance.tasks.clone(), entrance.workers.clone());
-    let stopping = entrance.stopping.clone();
     let lapses = Timers::new(service.clone());
     let replica = Replica::new(ReplicaParts {
         node: identity.node,
@@ -113,9 +112,10 @@ pub(super) fn assemble(
         clock: parts.clock.clone(),
         rng: parts.rng.clone(),
         replication: replication.clone(),
-        stopping: stopping.clone(),
+        stopping: entrance.stopping.clone(),
         cluster,
         roster: entrance.roster.clone(),
+        memory: entrance.memory.clone(),
         settings: broker_settings(settings),
     }));
     let work = |task| spawn_worker(parts, &tasks, &workers, task);
@@ -134,7 +134,7 @@ pub(super) fn assemble(
         gossip,
         displaced,
         ready: entrance.ready,
-        stopping,
+        stopping: entrance.stopping,
         workers,
         look: entrance.look,
         tasks,

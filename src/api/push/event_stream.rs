@@ -1,6 +1,6 @@
 //! Server-sent events: one stream, one consumer. Its messages are settled by the other routes.
 
-use super::Place;
+use super::PushSlot;
 use crate::api::auth::Auth;
 use crate::api::body::EventStream;
 use crate::api::dto::messages::ReceivedMessage;
@@ -10,6 +10,7 @@ use crate::api::params::{
 use crate::api::problem::Problem;
 use crate::base::limits;
 use crate::base::memory::charged;
+use crate::base::seams::long_work;
 use crate::broker::messages::consumers::ConsumerTerms;
 use crate::broker::{Consumer, End, Farewell, SourceName, Window};
 use bytes::Bytes;
@@ -84,7 +85,7 @@ async fn open(
 struct Feed {
     consumer: Consumer,
     at: At,
-    _place: Place,
+    _place: PushSlot,
 }
 
 enum At {
@@ -110,7 +111,7 @@ fn events(feed: Feed) -> impl Stream<Item = io::Result<Bytes>> + Send {
                     Err(_) => ":\n\n".to_owned(),
                     Ok(Ok(mut message)) => {
                         memory = message.memory.take();
-                        message_event(&message.into())
+                        long_work(message.content.size(), || message_event(&message.into()))
                     }
                     Ok(Err(end)) => {
                         feed.at = At::Closing;

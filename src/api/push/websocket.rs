@@ -1,6 +1,6 @@
 //! The permanent connection: a WebSocket with the subprotocol `tertulia.v1`.
 
-use super::Place;
+use super::PushSlot;
 use super::frames::{self, Named, Op, Outcome, Reference};
 use super::groups::Groups;
 use super::handshake::{PROTOCOL, check, not_a_websocket};
@@ -11,6 +11,7 @@ use crate::api::context::Here;
 use crate::api::problem::{Problem, from_error};
 use crate::base::limits;
 use crate::base::memory::{Account, MemoryFull, Reservation};
+use crate::base::seams::long_work;
 use crate::broker::Caller;
 use crate::broker::messages::consumers::{ConsumerTerms, Handle};
 use crate::broker::refusal::Refusal;
@@ -66,7 +67,7 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
 /// A caller, with the place and the memory for its connection.
 struct Admitted {
     caller: Caller,
-    place: Place,
+    place: PushSlot,
     account: Account,
     held: Reservation,
 }
@@ -251,7 +252,7 @@ struct Connection {
     groups: Groups,
     /// When something last came from the client.
     heard: Instant,
-    _place: Place,
+    _place: PushSlot,
 }
 
 fn pull(name: u32, mut consumer: Consumer) -> BoxFuture<'static, Pulled> {
@@ -345,7 +346,9 @@ impl Connection {
             Ok(mut message) => {
                 memory = message.memory.take();
                 self.pulls.push(pull(name, consumer));
-                frames::message(&format!("c{name}"), &message.into())
+                long_work(message.content.size(), || {
+                    frames::message(&format!("c{name}"), &message.into())
+                })
             }
             Err(end) => {
                 self.consumers.remove(&name);

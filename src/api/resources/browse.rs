@@ -30,7 +30,8 @@ impl Browsing {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(JsonResponse::ok(BrowsedMessage::new(message, true)))
+        let bytes = message.content.size();
+        Ok(JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes))
     }
 
     /// Take one message out

@@ -67,9 +67,10 @@ impl Messages {
         let state = state.0.map(Into::into);
         let browsing =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        let with_body = include.0 == Some(MessageInclude::Body);
+        let (page, with_body) = (browsing.await?, include.0 == Some(MessageInclude::Body));
+        let bytes = page.items.iter().map(|message| message.content.size()).sum();
         let item = |message| BrowsedMessage::new(message, with_body);
-        Ok(JsonResponse::ok(MessagePage::from_page(browsing.await?, item)))
+        Ok(JsonResponse::with_messages(MessagePage::from_page(page, item), bytes))
     }
 
     /// Purge a queue
@@ -117,8 +118,9 @@ pub(super) async fn receive_from(
     let idle = || auth.slot.iter().for_each(InFlight::release);
     let broker = &auth.app.broker;
     let messages = broker.messages.receive(&auth.caller, source, request, idle).await?;
+    let bytes = messages.iter().map(|message| message.content.size()).sum();
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
-    Ok(JsonResponse::ok(ReceiveResponse { messages }))
+    Ok(JsonResponse::with_messages(ReceiveResponse { messages }, bytes))
 }
 
 /// A batch of which something is stored is a success that tells of each message. One of which

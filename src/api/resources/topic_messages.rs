@@ -92,9 +92,10 @@ impl TopicMessages {
         let state = state.0.map(Into::into);
         let browsing =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        let with_body = include.0 == Some(MessageInclude::Body);
+        let (page, with_body) = (browsing.await?, include.0 == Some(MessageInclude::Body));
+        let bytes = page.items.iter().map(|message| message.content.size()).sum();
         let item = |message| BrowsedMessage::new(message, with_body);
-        Ok(JsonResponse::ok(MessagePage::from_page(browsing.await?, item)))
+        Ok(JsonResponse::with_messages(MessagePage::from_page(page, item), bytes))
     }
 
     /// Purge a subscription
@@ -134,7 +135,8 @@ impl TopicMessages {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(JsonResponse::ok(BrowsedMessage::new(message, true)))
+        let bytes = message.content.size();
+        Ok(JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes))
     }
 
     /// Receive messages of a subscription

@@ -5,7 +5,6 @@ use super::send::{Durability, Intake, OutgoingMessage, SendResult, SendStatus};
 use crate::base::names::TopicName;
 use crate::broker::{Address, BrokerResult, Caller, Refusal};
 use crate::protocol::record::{Record, Right, Topic};
-use crate::protocol::stream::SubscriptionSet;
 use crate::replication::operations::send::{Outgoing, Sender, Stored};
 use crate::replication::replica::routes::Routes;
 
@@ -50,7 +49,8 @@ impl Messaging {
         let (mut fits, mut verdicts) = self.take_in(by, &intake, messages, key)?;
         if require_route {
             let readers = self.objects.readers_of(record.generation).await?;
-            refuse_unroutable(readers, &mut fits, &mut verdicts).await;
+            let routes = self.coordinator.replica().routes_of(record.generation, readers);
+            refuse_unroutable(&routes, &mut fits, &mut verdicts).await;
         }
         self.charge_owner(value.owner, &fits).await?;
         let stored = if fits.is_empty() {
@@ -78,12 +78,12 @@ impl Messaging {
 
 /// Refuses the messages that no subscription wants.
 async fn refuse_unroutable(
-    readers: SubscriptionSet,
+    routes: &Routes,
     fits: &mut Vec<Outgoing>,
     verdicts: &mut [Option<Refusal>],
 ) {
     let contents = fits.iter().map(|message| &message.content).collect();
-    let matched = Routes::of(readers.into()).matched(contents).await;
+    let matched = routes.matched(contents).await;
     let wanted: Vec<bool> = matched.iter().map(|readers| !readers.is_empty()).collect();
     let mut each = wanted.iter();
     for verdict in verdicts.iter_mut().filter(|verdict| verdict.is_none()) {

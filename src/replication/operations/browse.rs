@@ -348,7 +348,8 @@ impl Operations {
         (after, is_end): (Option<Place>, bool),
     ) -> Result<Browsed, ReplicaRefusal> {
         let places: Vec<Place> = found.iter().map(|facts| facts.place).collect();
-        let mut read = self.read(stream, places, browse.bytes_max).await.into_iter();
+        let (read, _turn) = self.read_in_turn(stream, places, browse.bytes_max).await;
+        let mut read = read.into_iter();
         let now_ms = self.replica.service().now_ms();
         let mut browsed = Browsed { items: Vec::new(), next: after.filter(|_| !is_end) };
         let mut last = browse.after;
@@ -397,13 +398,14 @@ impl Operations {
         let Some(place) = self.place_or_none(&cell, stream, reader, id).await? else {
             return Ok(None);
         };
-        let found = self.read(stream, vec![place], 1).await.pop();
+        let (mut found, turn) = self.read_in_turn(stream, vec![place], 1).await;
         let now_ms = replica.service().now_ms();
         let facts = facts(&cell, reader, &[place], now_ms).pop();
-        let opened = match found {
+        let opened = match found.pop() {
             Some(Found::Here(kept)) => stream.open(&kept.envelope).map(|content| (kept, content)),
             _ => None,
         };
+        drop(turn);
         let (Some((kept, content)), Some(facts)) = (opened, facts) else {
             self.replica.note_hole(&cell, place);
             // What does not open is there all the same [G18]: another replica may have it whole.

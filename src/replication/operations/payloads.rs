@@ -25,7 +25,8 @@ impl Operations {
         let now_ms = self.replica.service().now_ms();
         let missing: Vec<Place> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
-        let mut read = self.read(stream, missing, bytes_max).await.into_iter();
+        let (read, _turn) = self.read_in_turn(stream, missing, bytes_max).await;
+        let mut read = read.into_iter();
         let (mut messages, mut bytes) = (Vec::with_capacity(picked.messages.len()), 0);
         let mut rest = Vec::new();
         for (place, payload) in std::mem::take(&mut picked.messages) {
@@ -74,13 +75,24 @@ impl Operations {
         places: Vec<Place>,
         bytes_max: usize,
     ) -> Vec<Found> {
+        self.read_in_turn(stream, places, bytes_max).await.0
+    }
+
+    /// Reads like [`Self::read`], and returns the turn of a large read, too. The caller keeps the turn while
+    /// it opens the payloads, and must not wait for anything meanwhile.
+    pub(super) async fn read_in_turn(
+        &self,
+        stream: &StreamRef,
+        places: Vec<Place>,
+        bytes_max: usize,
+    ) -> (Vec<Found>, Option<OwnedSemaphorePermit>) {
         if places.is_empty() {
-            return Vec::new();
+            return (Vec::new(), None);
         }
         let turn = self.turn_to_read(stream, &places, bytes_max).await;
         let (store, generation) = (self.replica.store().clone(), stream.generation);
         if store.barrier().await.is_err() {
-            return Vec::new();
+            return (Vec::new(), None);
         }
         let read = move || {
             let mut bytes = 0;
@@ -104,7 +116,7 @@ impl Operations {
             // The turn goes along with the work, which runs on if the caller leaves.
             (found, turn)
         };
-        blocking(&**self.replica.spawn(), read).await.0
+        blocking(&**self.replica.spawn(), read).await
     }
 
     /// Waits until large messages may be read. They are charged to a client only once they are open, so the

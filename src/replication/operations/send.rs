@@ -5,6 +5,7 @@ use crate::base::clock::Clock;
 use crate::base::hlc::Hlc;
 use crate::base::ids::{NodeId, UserId};
 use crate::base::rules::{Rule, rule_on};
+use crate::base::seams::long_work;
 use crate::crdt::dot::Dot;
 use crate::message::envelope::{Content, Envelope, GroupHash, Header, Original};
 use crate::protocol::op::{
@@ -296,7 +297,7 @@ impl Operations {
         let bytes = plain.iter().map(|p| p.len() + ROW_BYTES).sum();
         let dots: Vec<Option<Dot>> = messages.iter().map(|m| m.named).collect();
         let admission = replica.admit(WriteClass::Growth, bytes)?;
-        let (op, votes, ticket) =
+        let (op, votes, ticket) = long_work(bytes, || {
             replica.originate(&cell, stream.header(), admission, &dots, |i, dot, hlc| {
                 let matched = matched[i].clone();
                 let header = self.head(stream, sender, &messages[i], &plain[i], (dot, hlc));
@@ -305,7 +306,8 @@ impl Operations {
                     (Header { matched, set_version, ..header }, None),
                     &plain[i],
                 )
-            })?;
+            })
+        })?;
         let local = {
             let (replica, votes) = (replica.clone(), votes.clone());
             async move { replica.stored(ticket, votes).await }

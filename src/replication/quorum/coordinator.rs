@@ -11,6 +11,7 @@ use super::peers::{CallError, Peers};
 use crate::base::cluster_clock::ClusterClock;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::rng::Rng;
+use crate::base::seams::long_work;
 use crate::layout::view::View;
 use crate::membership::Members;
 use crate::message::envelope::{Content, Envelope};
@@ -67,8 +68,9 @@ impl StreamRef {
     pub fn open(&self, envelope: &Envelope) -> Option<Content> {
         let Envelope { header, nonce, sealed, original } = envelope;
         let bound = header.associated(self.generation, original.as_deref());
-        let plain = open_message(&self.key, &header.dot, &bound, nonce, sealed)?;
-        Content::from_bytes(&plain)
+        long_work(sealed.len(), || {
+            Content::from_bytes(&open_message(&self.key, &header.dot, &bound, nonce, sealed)?)
+        })
     }
 }
 
