@@ -259,9 +259,24 @@ pub fn judge_settle(
 /// What a new replica remembers of a message after an old replica has reported its attempt; `None`: no
 /// change. Of two running leases the new replica keeps its own, until both have ended: it never grants what
 /// any old replica would refuse [R49].
+///
+/// A running lease takes on a death or a redrive that only the other attempt knows of. The lease may be from a
+/// replica that missed its end; when it runs out, the message must not come back to life.
 #[must_use]
 pub fn copied(own: Option<Attempt>, told: Attempt, now_ms: u64) -> Option<Attempt> {
     let Some(own) = own else { return Some(told) };
+    let fate = |it: &Attempt| (it.redrives, it.death.is_some());
+    let kept = lease_of_two(own, told, now_ms);
+    let later = if fate(&told) > fate(&own) { told } else { own };
+    if fate(&later) == fate(&kept.unwrap_or(own)) {
+        return kept;
+    }
+    let Attempt { death, redrives, failure_count, .. } = later;
+    Some(Attempt { death, redrives, failure_count, ..kept.unwrap_or(own) })
+}
+
+/// The attempt whose lease a new replica goes by; `None`: its own, unchanged.
+fn lease_of_two(own: Attempt, told: Attempt, now_ms: u64) -> Option<Attempt> {
     match (own.hold, told.hold) {
         (Hold::Leased { until_ms }, Hold::Leased { until_ms: theirs_ms })
             if own.is_held(now_ms) && told.is_held(now_ms) =>
@@ -464,5 +479,25 @@ mod tests {
         assert_eq!(copied(Some(over), long, 100), Some(long), "it runs, whatever came after it");
         assert_eq!(copied(Some(long), over, 100), None);
         assert_eq!(copied(Some(attempt(X, 8, Hold::Dead)), over, 100), Some(over));
+    }
+
+    /// One old replica has missed the end of a lease; the other one knows what became of the message.
+    #[test]
+    fn r49_a_stale_lease_hides_no_death_and_no_redrive() {
+        let until = |until_ms| Hold::Leased { until_ms };
+        let death = Some(Death { reason: DeathReason::Poison, died_ms: 1 });
+        let stale = attempt(X, 5, until(200));
+        let dead = Attempt { death, ..attempt(Y, 6, Hold::Dead) };
+        let moving = Attempt { death, ..attempt(Y, 7, until(900)) };
+        let redriven = Attempt { redrives: 1, ..attempt(Y, 7, Hold::Released { ready_ms: 0 }) };
+        for (one, other, is_dead) in
+            [(stale, dead, true), (stale, moving, true), (moving, redriven, false)]
+        {
+            for (own, told) in [(one, other), (other, one)] {
+                let kept = copied(Some(own), told, 100).unwrap_or(own);
+                assert!(kept.is_held(199), "{own:?}, {told:?}");
+                assert_eq!(kept.is_dead(1_000), is_dead, "{own:?}, {told:?}");
+            }
+        }
     }
 }

@@ -122,7 +122,7 @@ impl Stream {
             let mark = self.marks.get(&told.place.1).copied();
             self.put_fate(id, next, now_ms, &mut changes);
             if let Some(reader) = self.readers.get_mut(&id) {
-                reader.goes_out(&next, mark.as_ref(), now_ms);
+                reader.goes_out(&told, mark.as_ref(), now_ms);
             }
         }
         changes

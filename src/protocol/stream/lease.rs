@@ -58,12 +58,18 @@ impl Stream {
             let marked = mark.map(|mark| (mark.hlc, dot));
             let aside = reader.aside.get(&dot).map(|(_, place)| *place);
             let Some(place) = attempted.or(marked).or(keyed).or(aside) else { continue };
-            if reader.standing(place, mark, now_ms) == Standing::Leased {
+            let standing = reader.standing(place, mark, now_ms);
+            if standing == Standing::Leased {
                 continue;
             }
             let payload = reader.unseat(place);
             ready += usize::from(reader.seat(place, payload, mark, now_ms));
-            if let Some(head) = reader.comes_back(place, mark) {
+            // A new replica may have learnt of a death while a lease still ran [R49].
+            let head = match standing {
+                Standing::Dead => reader.leave_group(place, mark),
+                _ => reader.comes_back(place, mark),
+            };
+            if let Some(head) = head {
                 ready += usize::from(reader.seat(head, None, self.marks.get(&head.1), now_ms));
             }
         }
