@@ -262,7 +262,14 @@ pub fn problems_of(ailments: Ailments) -> Vec<String> {
         0 => None,
         count => Some(format!("messages are damaged on its disk: {count}; its log names them")),
     };
-    is_disk_full.then_some(full).into_iter().chain(damaged).chain(messages).chain(clock).collect()
+    let metadata = ailments.had_damaged_metadata.then(|| {
+        "rows about users, names or the node itself were found damaged on its disk since it started: check the disk"
+            .to_owned()
+    });
+    [is_disk_full.then_some(full), metadata, damaged, messages, clock]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn problem_of_clock(seconds_ahead: i64) -> Option<String> {

@@ -281,6 +281,8 @@ pub(super) fn watch_standing(node: &Node, parts: &Parts) {
         let mut known = Vec::new();
         while !stopping.is_cancelled() {
             metrics::gauge!("tertulia_store_full").set(f64::from(u8::from(store.is_full())));
+            metrics::gauge!("tertulia_metadata_damaged")
+                .set(u8::from(store.had_damaged_metadata()));
             #[allow(clippy::cast_precision_loss, reason = "a gauge")]
             metrics::gauge!("tertulia_streams_damaged").set(replica.damaged().len() as f64);
             let problems = broker.cluster.own_problems();

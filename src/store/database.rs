@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -50,6 +51,8 @@ pub(super) struct Committed {
 /// The open database; `None` inside once closed.
 pub(super) struct Rows {
     database: RwLock<Option<Database>>,
+    /// A damaged row of metadata was read since the file was opened.
+    pub(super) had_damaged_metadata: AtomicBool,
 }
 
 pub(super) fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
@@ -71,7 +74,7 @@ impl Rows {
             let backend = Backend(shelf.clone());
             let database = builder.create_with_backend(backend).map_err(open_error)?;
             settle_tables(&database)?;
-            Ok(Self { database: RwLock::new(Some(database)) })
+            Ok(Self { database: RwLock::new(Some(database)), had_damaged_metadata: false.into() })
         };
         let rows = catch_unwind(AssertUnwindSafe(open))
             .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))?;
@@ -218,6 +221,9 @@ impl Rows {
         self.read(side, table, |rows| {
             let mut found = rows_before(table, rows, range, decode)?;
             collect(table, rows, range, limit, decode, &mut found)?;
+            if found.iter().any(|(_, row)| row.is_err()) {
+                self.note_damage(table);
+            }
             Ok(found.into_iter().map(|(key, row)| (key, row.map(|row| side.row(row)))).collect())
         })
     }
@@ -299,8 +305,19 @@ impl Rows {
                 transaction.open_table(side.definition(table)).map_err(|e| read_error(table, e))?;
             work(&rows)
         };
-        catch_unwind(AssertUnwindSafe(guarded))
-            .unwrap_or_else(|panic| Err(ReadError::Damaged { table, why: panic_text(&*panic) }))
+        let read = catch_unwind(AssertUnwindSafe(guarded))
+            .unwrap_or_else(|panic| Err(ReadError::Damaged { table, why: panic_text(&*panic) }));
+        if matches!(read, Err(ReadError::Corrupt(_) | ReadError::Damaged { .. })) {
+            self.note_damage(table);
+        }
+        read
+    }
+
+    /// Metadata is restored from its copies at once, so only this note tells an operator of the bad disk.
+    fn note_damage(&self, table: Table) {
+        if matches!(table, Table::Node | Table::Records | Table::Acceptors) {
+            self.had_damaged_metadata.store(true, Ordering::Relaxed);
+        }
     }
 }
 

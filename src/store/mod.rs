@@ -335,6 +335,12 @@ impl Store {
         self.shared.space.is_full()
     }
 
+    /// Whether a damaged row about users, names or the node itself was read since the store was opened.
+    #[must_use]
+    pub fn had_damaged_metadata(&self) -> bool {
+        self.shared.rows.had_damaged_metadata.load(Ordering::Relaxed)
+    }
+
     /// Queues ops that become durable together. Never waits; the order of calls is the order of
     /// commits. Of two ops on one key the later wins.
     pub fn submit(&self, admission: Admission, ops: Vec<RowOp>) -> Ticket {

@@ -137,7 +137,7 @@ async fn hosts(fault: Fault, grown: bool) -> Cluster {
         ("FAKETIME_CACHE_DURATION", "1"),
     ];
     let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-    let mut cluster = Cluster::unborn([0, 1, 2].map(place), settings);
+    let mut cluster = Cluster::unborn((0..NODES).map(place).collect(), settings);
     for at in 0..NODES {
         let folder = cluster.folder(at);
         let disk = folder.join("data");

@@ -1,4 +1,4 @@
-//! Three real processes that form a cluster, and the faults that befall them.
+//! Real processes that form a cluster, and the faults that befall them.
 
 use crate::common::process::{Ports, Process, run};
 use futures_util::future::join_all;
@@ -9,6 +9,7 @@ use tempfile::TempDir;
 use tertulia::base::rng::SystemRng;
 use tertulia::security::ClusterSecret;
 
+/// How many nodes a cluster has, unless a test says otherwise.
 pub const NODES: usize = 3;
 /// By how much a node's wall clock is wrong, where libfaketime is loaded.
 pub const CLOCK: &str = "clock";
@@ -24,10 +25,10 @@ pub struct Place {
 pub struct Cluster {
     folder: TempDir,
     secret: String,
-    places: [Place; NODES],
+    places: Vec<Place>,
     /// Settings beside those that every cluster needs.
     settings: Vec<(String, String)>,
-    nodes: [Option<Process>; NODES],
+    nodes: Vec<Option<Process>>,
     ports: Option<Ports>,
 }
 
@@ -47,33 +48,37 @@ impl Drop for Cluster {
 impl Cluster {
     /// Starts three nodes that form a cluster, on this machine's loopback.
     pub async fn born() -> Self {
-        let mut cluster = Self::on_loopback();
+        Self::born_of(NODES).await
+    }
+
+    /// Starts so many nodes, five at most, that form a cluster on this machine's loopback.
+    pub async fn born_of(nodes: usize) -> Self {
+        let mut cluster = Self::on_loopback(nodes);
         cluster.start_all().await;
         cluster
     }
 
     /// Starts one node that is a cluster alone, and two that found it and are no members yet.
     pub async fn of_one() -> Self {
-        let mut cluster = Self::on_loopback();
+        let mut cluster = Self::on_loopback(NODES);
         cluster.start_alone().await;
         cluster
     }
 
-    fn on_loopback() -> Self {
+    fn on_loopback(nodes: usize) -> Self {
         let ports = Ports::claim();
-        let places = [0, 10, 20].map(|port| Place {
-            namespace: None,
-            address: SocketAddr::from(([127, 0, 0, 1], ports.first() + port)),
-        });
+        // Four ports for a node: two of its own, and two for a copy of it.
+        let place = |at| Place { namespace: None, address: ports.address(4 * at) };
+        let places = (0..nodes).map(place).collect();
         let mut cluster = Self::unborn(places, Vec::new());
         cluster.ports = Some(ports);
         cluster
     }
 
     /// Folders alone: no node is started yet.
-    pub fn unborn(places: [Place; NODES], settings: Vec<(String, String)>) -> Self {
+    pub fn unborn(places: Vec<Place>, settings: Vec<(String, String)>) -> Self {
         let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
-        let (folder, nodes) = (tempfile::tempdir().unwrap(), [const { None }; NODES]);
+        let (folder, nodes) = (tempfile::tempdir().unwrap(), places.iter().map(|_| None).collect());
         Self { folder, secret, places, settings, nodes, ports: None }
     }
 
@@ -124,6 +129,20 @@ impl Cluster {
         self.nodes[at] = Some(self.process(at).await);
     }
 
+    /// Starts a node with one more setting.
+    pub async fn start_with(&mut self, at: usize, name: &str, value: String) {
+        self.settings.push((name.to_owned(), value));
+        self.start(at).await;
+        self.settings.pop();
+    }
+
+    /// The value of a metric without labels at a node; `None`: the node does not tell it.
+    pub async fn metric(&self, at: usize, name: &str) -> Option<f64> {
+        let answer = self.client().get(format!("{}/metrics", self.urls()[at])).send().await;
+        let text = answer.ok()?.text().await.ok()?;
+        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    }
+
     /// Starts a node that ends by itself; returns what it said.
     pub async fn fails_to_start(&self, at: usize) -> String {
         let settings = self.settings_of(at, &self.places);
@@ -142,7 +161,7 @@ impl Cluster {
     pub fn begin_copy(&self, at: usize) -> Process {
         let mut settings = self.settings_of(at, &self.places);
         let ip = self.places[at].address.ip();
-        let port = self.places[at].address.port() + 5;
+        let port = self.places[at].address.port() + 2;
         for (name, port) in
             [("TERTULIA_HTTP__LISTEN", port), ("TERTULIA_CLUSTER__LISTEN", port + 1)]
         {
@@ -178,8 +197,8 @@ impl Cluster {
 
     /// Starts all nodes at once, as each needs the others to get ready.
     pub async fn start_all(&mut self) {
-        let all = join_all((0..NODES).map(|at| self.process(at))).await;
-        self.nodes = all.into_iter().map(Some).collect::<Vec<_>>().try_into().ok().unwrap();
+        let all = join_all((0..self.places.len()).map(|at| self.process(at))).await;
+        self.nodes = all.into_iter().map(Some).collect();
     }
 
     pub fn node(&mut self, at: usize) -> &mut Process {

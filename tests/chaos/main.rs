@@ -7,6 +7,8 @@ mod cells;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
+mod disks;
+mod five;
 mod gaps;
 mod growing;
 mod load;
@@ -48,6 +50,14 @@ impl Window {
         Self { what, from_ns, to_ns: load.now_ns() }
     }
 
+    /// A window that lasts until clients have had so many sends and settlements acknowledged in it.
+    async fn of_work(load: &Load, what: String, count: usize) -> Self {
+        let from_ns = load.now_ns();
+        let so_far = || Self { what: what.clone(), from_ns, to_ns: load.now_ns() };
+        eventually(&what, IN_TIME, async || so_far().acknowledged(&load.history()) >= count).await;
+        so_far()
+    }
+
     /// How many sends and settlements began and were acknowledged in this window.
     fn acknowledged(&self, history: &[Line]) -> usize {
         let is_in = |line: &&Line| {
@@ -57,6 +67,20 @@ impl Window {
         };
         history.iter().filter(is_in).count()
     }
+}
+
+/// Ends the clients, empties the queues, and checks that no law was broken and work went on in every window.
+async fn conclude(load: &Arc<Load>, clients: JoinSet<()>, windows: &[Window]) -> laws::Counts {
+    load.drain(clients, load.now_ns()).await;
+    let history = load.history();
+    let findings = judge(&history);
+    let acknowledged: Vec<(&str, usize)> =
+        windows.iter().map(|w| (w.what.as_str(), w.acknowledged(&history))).collect();
+    println!("chaos: {:?}; acknowledged while {acknowledged:?}", findings.counts);
+    let wrong = findings.wrong();
+    assert!(wrong.is_empty(), "{wrong:?}");
+    assert!(acknowledged.iter().all(|(_, count)| *count > 0), "nothing went on: {acknowledged:?}");
+    findings.counts
 }
 
 /// Checks a history against the laws, and prints all lines about messages that break one.
@@ -133,17 +157,7 @@ async fn keep_their_promises(mut cluster: Cluster, load: Arc<Load>, clients: Joi
     cluster.node(0).kill();
     windows.push(Window::of(&load, "another killed".to_owned(), KILLED).await);
     cluster.start(0).await;
-    load.drain(clients, load.now_ns()).await;
-
-    let history = load.history();
-    let findings = judge(&history);
-    let acknowledged: Vec<(&str, usize)> =
-        windows.iter().map(|w| (w.what.as_str(), w.acknowledged(&history))).collect();
-    println!("chaos: {:?}; acknowledged while {acknowledged:?}", findings.counts);
-    let wrong = findings.wrong();
-    assert!(wrong.is_empty(), "{wrong:?}");
-    assert!(acknowledged.iter().all(|(_, count)| *count > 0), "nothing went on: {acknowledged:?}");
-    let counts = findings.counts;
+    let counts = conclude(&load, clients, &windows).await;
     assert!(counts.sent > 200 && counts.acked > 200 && counts.holds > 200, "too tame: {counts:?}");
 }
 

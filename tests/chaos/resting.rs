@@ -13,12 +13,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// For a whole change of the layout, or until keys are looked at.
 const IN_TIME: Duration = Duration::from_secs(60);
 
-/// How many keys a node remembers, as its metrics say.
-async fn remembered(client: &reqwest::Client, url: &str) -> Option<String> {
-    let told = client.get(format!("{url}/metrics")).send().await.ok()?.text().await.ok()?;
-    told.lines().find_map(|line| Some(line.strip_prefix("tertulia_remembered_keys ")?.to_owned()))
-}
-
 /// Whether no change of the layout is under way, and these members rest.
 async fn rests(load: &Load, at: usize, who: &[&str]) -> bool {
     let ask = (None, PATIENCE);
@@ -66,9 +60,9 @@ async fn f1_a_member_that_rested_brings_back_nothing_that_is_forgotten() {
     })
     .await;
     eventually("it rests", IN_TIME, async || rests(&load, 0, &[&name]).await).await;
-    for url in &cluster.urls()[..away] {
+    for at in 0..away {
         eventually("the key is forgotten", IN_TIME, async || {
-            remembered(&cluster.client(), url).await.as_deref() == Some("0")
+            cluster.metric(at, "tertulia_remembered_keys").await == Some(0.0)
         })
         .await;
     }

@@ -9,6 +9,7 @@ pub mod memory_net;
 pub mod one;
 pub mod process;
 pub mod reply;
+pub mod rows;
 pub mod served;
 pub mod three;
 pub mod under_way;

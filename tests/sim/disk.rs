@@ -2,11 +2,11 @@
 //! dead one writes nothing more.
 
 use crate::common::fault_disk::{FaultDisk, Xorshift};
+use crate::common::rows::{offsets_of, stored_rows};
 use std::collections::VecDeque;
-use std::ops::Bound;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
-use tertulia::store::{Row, Store, Table};
+use tertulia::store::Table;
 
 /// How long commits take.
 #[derive(Debug)]
@@ -68,8 +68,6 @@ struct Copy {
     image: Vec<u8>,
 }
 
-/// How many rows of a table are candidates for damage.
-const ROWS_LOOKED_AT: usize = 1_000;
 /// How many rows are looked for in the file before a flip is given up.
 const FLIPS_TRIED: usize = 20;
 /// How many copies are kept.
@@ -98,12 +96,6 @@ pub fn table_of(place: u64) -> Table {
         at if at < METADATA.len() => METADATA[at],
         _ => *TABLES.get((place >> 40) as usize % (TABLES.len() + 3)).unwrap_or(&Table::Messages),
     }
-}
-
-/// A row as it lies in the file: its tag, a checksum over that, the key and the bytes, and the bytes.
-fn stored(key: &[u8], Row { tag, bytes }: &Row) -> Vec<u8> {
-    let checksum = crc32c::crc32c(&[&[*tag][..], key, bytes].concat()).to_le_bytes();
-    [&[*tag][..], &checksum, bytes].concat()
 }
 
 impl SimDisk {
@@ -138,19 +130,13 @@ impl SimDisk {
     /// whether there was a row to strike.
     pub fn flip(&mut self, table: Table, place: u64) -> bool {
         let image = self.life.image();
-        let copy = Arc::new(FaultDisk::with_image(image.clone()));
-        let Ok(store) = Store::open(copy, 1 << 20) else { return false };
-        let all = (Bound::Unbounded, Bound::Unbounded);
-        let scan = |table| store.scan(table, all.0, all.1, ROWS_LOOKED_AT).unwrap_or_default();
-        let rows = Some(scan(table)).filter(|rows| !rows.is_empty() || METADATA.contains(&table));
-        let rows = rows.unwrap_or_else(|| scan(Table::Messages));
-        let sound: Vec<Vec<u8>> =
-            rows.into_iter().filter_map(|(key, row)| Some(stored(&key, &row.ok()?))).collect();
+        let rows = Some(stored_rows(&image, table));
+        let rows = rows.filter(|rows| !rows.is_empty() || METADATA.contains(&table));
+        let sound = rows.unwrap_or_else(|| stored_rows(&image, Table::Messages));
         // A recent row may be in the journal alone: then the next row is tried.
         let turns = sound.iter().cycle().skip(place as usize % sound.len().max(1));
         for row in turns.take(sound.len().min(FLIPS_TRIED)) {
-            let is_here = |at: &usize| image[*at] == row[0] && image[*at..].starts_with(row);
-            let found: Vec<usize> = (0..image.len()).filter(is_here).collect();
+            let found = offsets_of(&image, row);
             let (byte, mask) = ((place >> 20) as usize % row.len(), 1 << (place >> 56 & 7));
             found.iter().for_each(|at| self.life.flip(at + byte, mask));
             if !found.is_empty() {

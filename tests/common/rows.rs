@@ -1,0 +1,29 @@
+//! Finds the rows of a store in its file, so that tests can damage them.
+
+use super::fault_disk::FaultDisk;
+use std::ops::Bound;
+use std::sync::Arc;
+use tertulia::store::{Row, Store, Table};
+
+/// How many rows of a table are candidates for damage.
+const ROWS_LOOKED_AT: usize = 1_000;
+
+/// The first whole rows of a table, each as it lies in the file; none if the store does not open.
+pub fn stored_rows(image: &[u8], table: Table) -> Vec<Vec<u8>> {
+    let copy = Arc::new(FaultDisk::with_image(image.to_vec()));
+    let Ok(store) = Store::open(copy, 1 << 20) else { return Vec::new() };
+    let rows = store.scan(table, Bound::Unbounded, Bound::Unbounded, ROWS_LOOKED_AT);
+    let whole = |(key, row): (Vec<u8>, Result<Row, _>)| Some(stored(&key, &row.ok()?));
+    rows.unwrap_or_default().into_iter().filter_map(whole).collect()
+}
+
+/// A row as it lies in the file: its tag, a checksum over that, the key and the bytes, and the bytes.
+fn stored(key: &[u8], Row { tag, bytes }: &Row) -> Vec<u8> {
+    let checksum = crc32c::crc32c(&[&[*tag][..], key, bytes].concat()).to_le_bytes();
+    [&[*tag][..], &checksum, bytes].concat()
+}
+
+/// Every offset at which the file has a row: the store leaves older copies of pages about.
+pub fn offsets_of(image: &[u8], row: &[u8]) -> Vec<usize> {
+    (0..image.len()).filter(|at| image[*at] == row[0] && image[*at..].starts_with(row)).collect()
+}
