@@ -19,7 +19,8 @@ STRANGER, USER = (32 + 16) // 2 * MIB, 768 // 2 * MIB
 CONNECTION, IDLE_CONNECTION, SLACK = 200 << 10, 32 << 10, 64 * MIB
 HASHES, CACHES = 2 * 128 * MIB, (64 + 64 + 64 + 32) * MIB
 # The victim's p99 may be ten times the calm one. Below this many seconds it measures the machine's scheduler.
-CALM_P99_MIN = 0.025
+# On an idle machine, ATTACKS_CALM_P99_MIN=0 checks the bound without that floor.
+CALM_P99_MIN = float(os.environ.get("ATTACKS_CALM_P99_MIN", 0.025))
 DATA, HEADERS, RESET, SETTINGS, PING, CONTINUATION = 0, 1, 3, 4, 6, 9
 END_STREAM, END_HEADERS = 1, 4
 ATTACKS = {}
@@ -102,7 +103,10 @@ class Node:
         return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
 
     def until(self, name, least):
-        eventually(f"{name} reaches {least}", lambda: self.metric(name) >= least)
+        try:
+            eventually(f"{name} reaches {least}", lambda: self.metric(name) >= least)
+        except AssertionError as late:
+            raise AssertionError(f"{late}; it is {self.metric(name)}") from None
 
     def memory(self, field):
         with open(f"/proc/{self.process.pid}/status") as status:

@@ -5,6 +5,8 @@ use super::context::Here;
 use super::dto::objects::Strict;
 use super::dto::validate::{Faults, Validate};
 use super::problem::{Problem, cut};
+use crate::base::limits::ANSWER_BYTES;
+use crate::base::memory::Reservation;
 use crate::base::seams::long_work;
 use poem::http::StatusCode;
 use poem::http::header::{CONTENT_TYPE, ETAG, HeaderValue};
@@ -16,9 +18,13 @@ use poem_openapi::types::Type;
 use poem_openapi::{ApiExtractor, ApiExtractorType, ApiResponse, ExtractParamOptions};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use std::sync::Arc;
 
 /// The one content type of request bodies and of successful answers.
 const JSON: &str = "application/json";
+
+/// Bytes of a usual answer beside the bodies of its messages.
+const FIELDS_BYTES: usize = 1_024;
 
 /// A request's body: checked against the schema and the bounds.
 pub struct Body<T>(pub T);
@@ -144,28 +150,30 @@ pub struct JsonResponse<T> {
     etag: Option<String>,
     /// Bytes of the messages in `value`.
     payload_bytes: usize,
+    /// What these messages are charged, until they are encoded.
+    _memory: Option<Arc<Reservation>>,
     value: T,
 }
 
 impl<T> JsonResponse<T> {
     /// 200.
     pub fn ok(value: T) -> Self {
-        Self { status: StatusCode::OK, etag: None, payload_bytes: 0, value }
+        Self { status: StatusCode::OK, etag: None, payload_bytes: 0, _memory: None, value }
     }
 
     /// 201.
     pub fn created(value: T) -> Self {
-        Self { status: StatusCode::CREATED, etag: None, payload_bytes: 0, value }
+        Self { status: StatusCode::CREATED, ..Self::ok(value) }
     }
 
     /// 202.
     pub fn accepted(value: T) -> Self {
-        Self { status: StatusCode::ACCEPTED, etag: None, payload_bytes: 0, value }
+        Self { status: StatusCode::ACCEPTED, ..Self::ok(value) }
     }
 
     /// 200, with messages of so many bytes: many are encoded beside the runtime's other tasks.
-    pub fn with_messages(value: T, payload_bytes: usize) -> Self {
-        Self { payload_bytes, ..Self::ok(value) }
+    pub fn with_messages(value: T, payload_bytes: usize, memory: Option<Arc<Reservation>>) -> Self {
+        Self { payload_bytes, _memory: memory, ..Self::ok(value) }
     }
 
     /// With the header `ETag`.
@@ -178,8 +186,14 @@ impl<T> JsonResponse<T> {
 
 impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
     fn into_response(self) -> Response {
-        let body = long_work(self.payload_bytes, || serde_json::to_vec(&self.value))
-            .expect("answers are plain data");
+        // A buffer that grows by doubling would hold twice the bytes that the answer is charged.
+        let mut body = Vec::with_capacity(self.payload_bytes + FIELDS_BYTES);
+        long_work(self.payload_bytes, || {
+            serde_json::to_writer(&mut body, &self.value).expect("answers are plain data");
+            if body.len() > ANSWER_BYTES {
+                body.shrink_to_fit();
+            }
+        });
         let mut response = Response::builder().status(self.status).content_type(JSON).body(body);
         if let Some(etag) = self.etag.and_then(|etag| HeaderValue::try_from(etag).ok()) {
             response.headers_mut().insert(ETAG, etag);

@@ -14,7 +14,8 @@ pub struct Parsers {
 
 impl Parsers {
     pub(super) fn new(spawn: Arc<dyn Spawn>) -> Self {
-        Self { spawn, turns: Arc::new(Semaphore::new(LARGE_PARSES_AT_ONCE)) }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Self { spawn, turns: Arc::new(Semaphore::new((cores / 2).clamp(1, LARGE_PARSES_AT_ONCE))) }
     }
 
     /// Runs `parse` over an input of so many bytes: a small one at once, a large one on another thread.

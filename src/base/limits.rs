@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-/// Open client connections, shared by address. Metric `tertulia_http_connections`.
+/// Open client connections, shared by address. The buffers of each take 32 KiB while it is idle and some
+/// 200 KiB while it is busy, beside [`USERS_BYTES_MAX`]. Metric `tertulia_http_connections`.
 pub const CONNECTIONS_MAX: usize = 10_000;
 /// Client requests being worked on, waits not counted; shared by user, with all strangers as one. Above it
 /// 503 `overloaded`. Metric `tertulia_http_requests_in_flight`.
@@ -72,7 +73,7 @@ pub const LARGE_READS_BYTES_MAX: usize = 32 << 20;
 pub const SMALL_READ_BYTES_MAX: usize = 256 << 10;
 /// Bytes up to which parsing, sealing, opening and encoding keep a thread of the runtime from its other tasks.
 pub const SHORT_WORK_BYTES_MAX: usize = 256 << 10;
-/// Larger bodies and frames that are being parsed at once; further ones wait.
+/// Larger bodies and frames that are being parsed at once, on half of the cores at most; further ones wait.
 pub const LARGE_PARSES_AT_ONCE: usize = 4;
 /// Time an operation may take, waits for messages apart [R54].
 pub const OPERATION_TIME: Duration = Duration::from_secs(10);

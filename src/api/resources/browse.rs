@@ -2,11 +2,14 @@
 
 use crate::api::auth::Auth;
 use crate::api::body::{Body, Empty, JsonResponse};
-use crate::api::dto::browse::{BrowsedMessage, RedriveRequest, RedriveResult};
+use crate::api::dto::browse::{
+    BrowsedMessage, MessageInclude, MessagePage, RedriveRequest, RedriveResult,
+};
 use crate::api::params::{MessageSegment, Path, QueueSegment};
 use crate::api::problem::Problem;
 use crate::base::limits;
-use crate::broker::Source;
+use crate::broker::messages::browse;
+use crate::broker::{Page, Source};
 use poem_openapi::OpenApi;
 
 /// The handlers of `/queues/{queue}/messages/{message_id}` and `/queues/{queue}/redrives`.
@@ -30,8 +33,7 @@ impl Browsing {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        let bytes = message.content.size();
-        Ok(JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes))
+        Ok(whole(message))
     }
 
     /// Take one message out
@@ -66,4 +68,22 @@ impl Browsing {
         let max = body.0.max_messages.unwrap_or(limits::REDRIVE_BATCH_DEFAULT);
         Ok(JsonResponse::ok(broker.messages.redrive(&auth.caller, source, max).await?.into()))
     }
+}
+
+/// The answer with one message and its body.
+pub(super) fn whole(message: browse::BrowsedMessage) -> JsonResponse<BrowsedMessage> {
+    let (bytes, memory) = (message.content.size(), message.memory.clone());
+    JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes, memory)
+}
+
+/// The answer with a page of messages.
+pub(super) fn page_of(
+    page: Page<browse::BrowsedMessage>,
+    include: Option<MessageInclude>,
+) -> JsonResponse<MessagePage> {
+    let with_body = include == Some(MessageInclude::Body);
+    let bytes = page.items.iter().filter(|_| with_body).map(|it| it.content.size()).sum();
+    let memory = page.items.first().and_then(|message| message.memory.clone());
+    let page = MessagePage::from_page(page, |message| BrowsedMessage::new(message, with_body));
+    JsonResponse::with_messages(page, bytes, memory)
 }

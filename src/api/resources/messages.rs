@@ -1,10 +1,9 @@
 //! Messages: send, receive, and what shares their paths.
 
+use super::browse::page_of;
 use crate::api::auth::Auth;
 use crate::api::body::{Body, JsonResponse};
-use crate::api::dto::browse::{
-    BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult,
-};
+use crate::api::dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
 use crate::api::dto::messages::{
     Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
     SendResult,
@@ -67,10 +66,7 @@ impl Messages {
         let state = state.0.map(Into::into);
         let browsing =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        let (page, with_body) = (browsing.await?, include.0 == Some(MessageInclude::Body));
-        let bytes = page.items.iter().map(|message| message.content.size()).sum();
-        let item = |message| BrowsedMessage::new(message, with_body);
-        Ok(JsonResponse::with_messages(MessagePage::from_page(page, item), bytes))
+        Ok(page_of(browsing.await?, include.0))
     }
 
     /// Purge a queue
@@ -119,8 +115,9 @@ pub(super) async fn receive_from(
     let broker = &auth.app.broker;
     let messages = broker.messages.receive(&auth.caller, source, request, idle).await?;
     let bytes = messages.iter().map(|message| message.content.size()).sum();
+    let memory = messages.first().and_then(|message| message.memory.clone());
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
-    Ok(JsonResponse::with_messages(ReceiveResponse { messages }, bytes))
+    Ok(JsonResponse::with_messages(ReceiveResponse { messages }, bytes, memory))
 }
 
 /// A batch of which something is stored is a success that tells of each message. One of which

@@ -1,5 +1,6 @@
 //! Messages of topics: publish; receive and settle through a subscription.
 
+use super::browse::{page_of, whole};
 use super::messages::{judge_batch, receive_from};
 use super::settlements::{extend_one, settle_all, settle_one};
 use crate::api::auth::Auth;
@@ -92,10 +93,7 @@ impl TopicMessages {
         let state = state.0.map(Into::into);
         let browsing =
             broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        let (page, with_body) = (browsing.await?, include.0 == Some(MessageInclude::Body));
-        let bytes = page.items.iter().map(|message| message.content.size()).sum();
-        let item = |message| BrowsedMessage::new(message, with_body);
-        Ok(JsonResponse::with_messages(MessagePage::from_page(page, item), bytes))
+        Ok(page_of(browsing.await?, include.0))
     }
 
     /// Purge a subscription
@@ -135,8 +133,7 @@ impl TopicMessages {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
-        let bytes = message.content.size();
-        Ok(JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes))
+        Ok(whole(message))
     }
 
     /// Receive messages of a subscription

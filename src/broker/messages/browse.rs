@@ -3,6 +3,7 @@
 use super::Messaging;
 use super::sources::{Reading, Source};
 use crate::base::limits;
+use crate::base::memory::Reservation;
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::{BrokerResult, Caller, Outcome, Page, Refusal};
 use crate::message::envelope::{Content, DeathReason};
@@ -10,6 +11,7 @@ use crate::protocol::record::Right;
 use crate::protocol::stream::{MessageId, Place, Standing};
 use crate::replication::operations::browse::{Browse, Seen};
 use crate::replication::operations::settle::Settled;
+use std::sync::Arc;
 
 /// The state of a message, as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +51,9 @@ pub struct BrowsedMessage {
     pub lease_expires_ms: Option<u64>,
     /// Why it is or is not handed out, for people.
     pub explanation: String,
+    /// The memory of the messages that were read together, if they are large. To be held until this one is
+    /// encoded.
+    pub memory: Option<Arc<Reservation>>,
 }
 
 /// What a redrive did.
@@ -90,7 +95,9 @@ impl Messaging {
         let looking =
             self.operations.browse(&reading.stream, reading.reader, browse, reading.retention_ms);
         let browsed = self.or_refusal(&reading.address, looking.await).await?;
-        let items = browsed.items.into_iter().filter_map(|seen| self.browsed(&reading, seen));
+        let memory = self.charge(by, browsed.items.iter().map(|seen| &seen.content))?;
+        let items =
+            browsed.items.into_iter().filter_map(|seen| self.browsed(&reading, seen, &memory));
         let bytes = |place: Place| postcard::to_stdvec(&place).expect("a place always encodes");
         let next = browsed.next.map(|place| list.cursor(&self.keys, &bytes(place)));
         Ok(Page { items: items.collect(), next })
@@ -110,7 +117,8 @@ impl Messaging {
         let finding =
             self.operations.find(&reading.stream, reading.reader, id, reading.retention_ms);
         let seen = self.or_refusal(&reading.address, finding.await).await?;
-        seen.and_then(|seen| self.browsed(&reading, seen)).ok_or(Refusal::MessageNotFound)
+        let memory = self.charge(by, seen.iter().map(|seen| &seen.content))?;
+        seen.and_then(|seen| self.browsed(&reading, seen, &memory)).ok_or(Refusal::MessageNotFound)
     }
 
     /// A reader, and the message that an id names. An id of another stream may belong to a newer creation
@@ -207,7 +215,12 @@ impl Messaging {
     }
 
     /// A message as users see it; `None` if it is settled or expired.
-    fn browsed(&self, reading: &Reading, seen: Seen) -> Option<BrowsedMessage> {
+    fn browsed(
+        &self,
+        reading: &Reading,
+        seen: Seen,
+        memory: &Option<Arc<Reservation>>,
+    ) -> Option<BrowsedMessage> {
         let state = match seen.standing {
             Standing::Settled | Standing::Expired => return None,
             Standing::Ready | Standing::Blocked => MessageState::Ready,
@@ -231,6 +244,7 @@ impl Messaging {
             leased_by: seen.held_by,
             lease_expires_ms: seen.lease_ends_in_ms.map(|ms| wall_ms + ms),
             explanation,
+            memory: memory.clone(),
         })
     }
 }

@@ -5,8 +5,7 @@ use super::send::{Durability, Intake, OutgoingMessage, SendResult, SendStatus};
 use crate::base::names::TopicName;
 use crate::broker::{Address, BrokerResult, Caller, Refusal};
 use crate::protocol::record::{Record, Right, Topic};
-use crate::replication::operations::send::{Outgoing, Sender, Stored};
-use crate::replication::replica::routes::Routes;
+use crate::replication::operations::send::{Sender, Stored};
 
 /// How the publish of one message ended.
 #[derive(Clone, Debug)]
@@ -46,12 +45,7 @@ impl Messaging {
             dedup_seconds: value.config.dedup_seconds,
         };
         let stream = self.objects.stream_of(&record, value)?;
-        let (mut fits, mut verdicts) = self.take_in(by, &intake, messages, key)?;
-        if require_route {
-            let readers = self.objects.readers_of(record.generation).await?;
-            let routes = self.coordinator.replica().routes_of(record.generation, readers);
-            refuse_unroutable(&routes, &mut fits, &mut verdicts).await;
-        }
+        let (fits, verdicts) = self.take_in(by, &intake, messages, key)?;
         self.charge_owner(value.owner, &fits).await?;
         let stored = if fits.is_empty() {
             Vec::new()
@@ -67,32 +61,19 @@ impl Messaging {
             .iter()
             .map(|verdict| if verdict.is_none() { of_stored.next().unwrap_or(0) } else { 0 })
             .collect();
-        let results = self.results(&intake, stored, verdicts).await;
+        let mut results = self.results(&intake, stored, verdicts).await;
+        // The replicas keep nothing of a message that no subscription wants, not even its key.
+        for (result, _) in results.iter_mut().zip(&matched).filter(|(_, count)| **count == 0) {
+            if require_route && matches!(result.status, SendStatus::Stored { .. }) {
+                result.status = SendStatus::Failed(Refusal::Unroutable);
+            }
+        }
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
         metrics::counter!("tertulia_messages_published_total").increment(count as u64);
         let published = |(result, matched)| PublishResult { result, matched };
         Ok(results.into_iter().zip(matched).map(published).collect())
     }
-}
-
-/// Refuses the messages that no subscription wants.
-async fn refuse_unroutable(
-    routes: &Routes,
-    fits: &mut Vec<Outgoing>,
-    verdicts: &mut [Option<Refusal>],
-) {
-    let contents = fits.iter().map(|message| &message.content).collect();
-    let matched = routes.matched(contents).await;
-    let wanted: Vec<bool> = matched.iter().map(|readers| !readers.is_empty()).collect();
-    let mut each = wanted.iter();
-    for verdict in verdicts.iter_mut().filter(|verdict| verdict.is_none()) {
-        if each.next() == Some(&false) {
-            *verdict = Some(Refusal::Unroutable);
-        }
-    }
-    let mut each = wanted.iter();
-    fits.retain(|_| each.next() == Some(&true));
 }
 
 fn matched_by(stored: &Stored) -> i32 {

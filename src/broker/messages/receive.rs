@@ -209,7 +209,7 @@ impl Messaging {
             });
         }
         // Before anything is settled: a refusal gives the leases back.
-        let memory = self.charge(by, &granted.deliveries)?;
+        let memory = self.charge(by, granted.deliveries.iter().map(|it| &it.content))?;
         if auto_ack {
             let ack = |d: &Delivery| d.lease.item(SettleAction::Ack);
             let items = granted.deliveries.iter().map(ack).collect();
@@ -240,9 +240,13 @@ impl Messaging {
         Ok(deliveries.into_iter().map(out).collect())
     }
 
-    /// Charges messages to their receiver. Small ones are covered by what the request itself is charged.
-    fn charge(&self, by: &Caller, all: &[Delivery]) -> BrokerResult<Option<Arc<Reservation>>> {
-        let bytes: usize = all.iter().map(|delivery| delivery.content.size()).sum();
+    /// Charges messages to the caller that gets them. Small ones are covered by what the request is charged.
+    pub(super) fn charge<'a>(
+        &self,
+        by: &Caller,
+        all: impl Iterator<Item = &'a Content>,
+    ) -> BrokerResult<Option<Arc<Reservation>>> {
+        let bytes: usize = all.map(Content::size).sum();
         if bytes <= limits::ANSWER_BYTES {
             return Ok(None);
         }

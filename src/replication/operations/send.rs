@@ -3,7 +3,7 @@
 use super::Operations;
 use crate::base::clock::Clock;
 use crate::base::hlc::Hlc;
-use crate::base::ids::{NodeId, UserId};
+use crate::base::ids::{NodeId, SubscriptionId, UserId};
 use crate::base::rules::{Rule, rule_on};
 use crate::base::seams::long_work;
 use crate::crdt::dot::Dot;
@@ -295,7 +295,12 @@ impl Operations {
         };
         let plain: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plain.iter().map(|p| p.len() + ROW_BYTES).sum();
-        let dots: Vec<Option<Dot>> = messages.iter().map(|m| m.named).collect();
+        // The key of a publish that reaches nobody is not remembered: a repeat may find a subscription.
+        let named = |(message, matched): (&Outgoing, &Vec<SubscriptionId>)| {
+            let is_wanted = !is_topic || !matched.is_empty();
+            message.named.filter(|dot| is_wanted || cell.decide(|state| state.is_known(*dot)))
+        };
+        let dots: Vec<Option<Dot>> = messages.iter().zip(&matched).map(named).collect();
         let admission = replica.admit(WriteClass::Growth, bytes)?;
         let (op, votes, ticket) = long_work(bytes, || {
             replica.originate(&cell, stream.header(), admission, &dots, |i, dot, hlc| {

@@ -1,7 +1,6 @@
 //! Which readers of a topic want a message.
 
-use super::Replica;
-use crate::base::ids::{Generation, SubscriptionId};
+use crate::base::ids::SubscriptionId;
 use crate::message::envelope::Content;
 use crate::protocol::filter::{KnownKeys, Matcher};
 use crate::protocol::stream::SubscriptionSet;
@@ -43,15 +42,5 @@ impl Routes {
             }
         }
         matched
-    }
-}
-
-impl Replica {
-    /// The compiled filters of a topic's subscriptions: those that this replica has, if they are of that set.
-    #[must_use]
-    pub fn routes_of(&self, topic: Generation, set: SubscriptionSet) -> Arc<Routes> {
-        let known = self.loaded_cell(topic).map(|cell| cell.routes());
-        let known = known.filter(|routes| routes.set.version == set.version);
-        known.unwrap_or_else(|| Arc::new(Routes::of(set.into())))
     }
 }
