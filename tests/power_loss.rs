@@ -192,7 +192,11 @@ impl Load {
             let redriven = self
                 .broker
                 .messages
-                .redrive(&self.caller, Source::Queue(QUEUE), 1_000)
+                .redrive(
+                    &self.caller,
+                    Source::Queue(QUEUE),
+                    tertulia::broker::messages::redrive::Letters::Oldest(1_000),
+                )
                 .await
                 .unwrap();
             // A message that failed too often becomes a dead letter, which can be redriven, a moment later.

@@ -79,7 +79,12 @@ fn parse(header: &str) -> Option<Credentials> {
     }
     if scheme.eq_ignore_ascii_case("basic") {
         let bytes = Zeroizing::new(STANDARD.decode(rest).ok()?);
-        let (name, password) = std::str::from_utf8(&bytes).ok()?.split_once(':')?;
+        // Some clients write Latin-1, whose bytes are the first 256 characters of Unicode.
+        let text = std::str::from_utf8(&bytes).map(str::to_owned);
+        let text = Zeroizing::new(
+            text.unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect()),
+        );
+        let (name, password) = text.split_once(':')?;
         let password = Zeroizing::new(password.to_owned());
         return Some(Credentials::Basic { name: name.to_owned(), password });
     }

@@ -4,12 +4,13 @@ use super::codes;
 use super::context::Here;
 use super::dto::objects::Strict;
 use super::dto::validate::{Faults, Validate};
+use super::lenient::{Nulls, rewritten};
 use super::problem::{Problem, cut};
 use crate::base::limits::ANSWER_BYTES;
 use crate::base::memory::Reservation;
 use crate::base::seams::long_work;
-use poem::http::StatusCode;
 use poem::http::header::{CONTENT_TYPE, ETAG, HeaderValue};
+use poem::http::{Method, StatusCode};
 use poem::{IntoResponse, Request, RequestBody, Response};
 use poem_openapi::registry::{
     MetaMediaType, MetaRequest, MetaResponse, MetaResponses, MetaSchema, MetaSchemaRef, Registry,
@@ -59,7 +60,8 @@ impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for B
         if json.is_none() && !bytes.is_empty() {
             return Err(unsupported().into());
         }
-        Ok(Self(here.app.parsers.run(bytes.len(), move || decode(&bytes)).await?))
+        let nulls = if request.method() == Method::PATCH { Nulls::Keep } else { Nulls::Drop };
+        Ok(Self(here.app.parsers.run(bytes.len(), move || decode_with(&bytes, nulls)).await?))
     }
 }
 
@@ -81,43 +83,66 @@ fn is_json(content_type: &str) -> bool {
         })
 }
 
-/// Reads and checks a body.
+/// Reads and checks a body. A field that is `null` counts as not given.
 ///
 /// # Errors
 /// 400 `malformed` when it is not JSON at all, 422 `validation` when a field is wrong.
 pub fn decode<T: DeserializeOwned + Validate>(bytes: &[u8]) -> Result<T, Problem> {
+    decode_with(bytes, Nulls::Drop)
+}
+
+fn decode_with<T: DeserializeOwned + Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem> {
     // Clients that are generated for Go say `null` for a body that was left out.
     let is_absent = bytes.is_empty() || bytes.trim_ascii() == b"null";
     let bytes = if is_absent && T::MAY_BE_ABSENT { b"{}" } else { bytes };
-    match serde_json::from_slice::<Strict<T>>(bytes) {
-        Ok(Strict(value)) => {
-            let mut faults = Faults::default();
-            value.validate(&mut faults);
-            faults.into_result().map(|()| value)
-        }
-        Err(_) => Err(explain::<T>(bytes)),
+    let value = match serde_json::from_slice::<Strict<T>>(bytes) {
+        Ok(Strict(value)) => value,
+        Err(_) => read_leniently(as_json(bytes)?, nulls)?,
+    };
+    let mut faults = Faults::default();
+    value.validate(&mut faults);
+    faults.into_result().map(|()| value)
+}
+
+/// A body as text, if it is JSON.
+fn as_json(bytes: &[u8]) -> Result<&str, Problem> {
+    let malformed = |detail: String| Problem::new(codes::MALFORMED, detail);
+    if bytes.is_empty() {
+        return Err(malformed("the body is empty".to_owned()));
+    }
+    let text =
+        std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".to_owned()))?;
+    match serde_json::from_str::<IgnoredAny>(text) {
+        Ok(_) => Ok(text),
+        Err(error) => Err(malformed(format!("the body is not JSON: {error}"))),
     }
 }
 
-/// Reads a body that did not fit once more, slowly, to name what is wrong with it.
-fn explain<T: DeserializeOwned>(bytes: &[u8]) -> Problem {
-    if bytes.is_empty() {
-        return Problem::new(codes::MALFORMED, "the body is empty");
+/// Reads JSON that did not fit as it was written.
+fn read_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, Problem> {
+    let value = read_slowly(&rewritten(json, Nulls::Drop))?;
+    if nulls == Nulls::Drop {
+        return Ok(value);
     }
-    if std::str::from_utf8(bytes).is_err() {
-        return Problem::new(codes::MALFORMED, "the body is not UTF-8");
-    }
-    if let Err(error) = serde_json::from_slice::<IgnoredAny>(bytes) {
-        return Problem::new(codes::MALFORMED, format!("the body is not JSON: {error}"));
-    }
-    let mut deserializer = serde_json::Deserializer::from_slice(bytes);
+    // In a PATCH some mean "clear it" by null, and others "leave it": neither is guessed.
+    read_slowly(&rewritten(json, Nulls::Keep)).map_err(|problem| {
+        let field = problem.errors.into_iter().flatten().next().map(|error| error.field);
+        let message = "null is not taken here: leave the field out to keep its value; to clear it, \
+            give \"\" for a name and 0 for a limit";
+        Problem::invalid(field.unwrap_or_default(), message, "type")
+    })
+}
+
+/// Reads JSON, and keeps track of the path, to name the field that does not fit.
+fn read_slowly<T: DeserializeOwned>(json: &str) -> Result<T, Problem> {
+    let mut deserializer = serde_json::Deserializer::from_str(json);
     match serde_path_to_error::deserialize::<_, Strict<T>>(&mut deserializer) {
+        Ok(Strict(value)) => Ok(value),
         // It is JSON, so it is the shape that is wrong, whatever the parser calls it.
         Err(error) => {
             let path = error.path().to_string();
-            field_fault(&path, &error.into_inner().to_string())
+            Err(field_fault(&path, &error.into_inner().to_string()))
         }
-        Ok(_) => Problem::new(codes::MALFORMED, "the body is not JSON"),
     }
 }
 

@@ -166,6 +166,7 @@ async fn answers_leave_absent_fields_out() {
             group: None,
             topic: None,
             died: None,
+            traceparent: None,
         },
         sender: "alice".into(),
         sent_ms: 1_767_323_045_678,

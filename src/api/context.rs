@@ -25,6 +25,8 @@ pub struct Scope {
     pub mom: Option<MomCall>,
     /// The query's parameters, decoded, in order.
     pub query: Vec<(String, String)>,
+    /// The request's header `traceparent`, if it is valid.
+    pub traceparent: Option<String>,
     /// Where the request comes from.
     pub address: IpAddr,
     /// The request was made on this machine, and no other machine can reach the node.

@@ -13,8 +13,8 @@ use poem::http::{Method, StatusCode};
 use poem::{Request, Response};
 
 /// What a script may send.
-const REQUEST_HEADERS: &str = "authorization, content-type, idempotency-key, if-match, last-event-id, \
-     x-request-id";
+const REQUEST_HEADERS: &str = "authorization, baggage, content-encoding, content-type, idempotency-key, \
+     if-match, last-event-id, traceparent, tracestate, x-request-id";
 /// What a script may read.
 const ANSWER_HEADERS: &str = "etag, retry-after, x-request-id";
 /// Seconds for which a browser remembers the permission.

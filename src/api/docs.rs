@@ -1,6 +1,8 @@
 //! The document and Swagger UI, served by every node without any other host's help. All are made
 //! once per process, when its first node starts; the same bytes have the same etag.
 
+mod reading;
+
 use super::{legacy, spec};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -21,6 +23,14 @@ const STYLE: &str = "\
     @media(max-width:760px){.swagger-ui .opblock .opblock-summary-operation-id{display:none}}\
     .swagger-ui .renderedMarkdown code{padding:1px 4px}";
 
+/// The style of the pages of text.
+const PLAIN_STYLE: &str = "\
+    :root{color-scheme:light dark}\
+    body{font:17px/1.5 system-ui,sans-serif;max-width:48em;margin:2em auto;padding:0 1em}\
+    li{margin:.5em 0}code,pre{font-size:.9em}pre{overflow-x:auto;padding:1em;background:#8882}\
+    table{border-collapse:collapse}td,th{padding:.3em 1em .3em 0;text-align:left;vertical-align:top;\
+    border-bottom:1px solid #8884}";
+
 /// Only what the page brings itself, and calls to this node. Its scripts are named by their hashes.
 fn policy(scripts: &[String]) -> HeaderValue {
     let hash = |script: &String| format!(" 'sha256-{}'", STANDARD.encode(Sha256::digest(script)));
@@ -39,8 +49,25 @@ pub fn routes(route: Route) -> Route {
         LazyLock::new(|| Document::new("Tertulia REST API", spec::json(), spec::yaml()));
     static MOM: LazyLock<Document> =
         LazyLock::new(|| Document::new("Tertulia MOM routes", legacy::json(), legacy::yaml()));
-    let route = API.serve(route, "").at("/", get(make_sync(|_| redirect("/docs/"))));
+    let route = API
+        .serve(route, "")
+        .at("/docs/websocket", plain_page("WebSocket", include_str!("docs/websocket.html")));
     MOM.serve(route, "/mom")
+}
+
+/// The page at `/`: it leads to all others.
+pub fn index() -> impl Endpoint {
+    plain_page("Tertulia", include_str!("docs/index.html"))
+}
+
+/// A page of text, without scripts.
+fn plain_page(title: &str, body: &str) -> impl Endpoint + use<> {
+    let html = format!(
+        "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
+        <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+        <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n<style>{PLAIN_STYLE}</style>\n{body}</html>\n"
+    );
+    get(File::new("text/html; charset=utf-8", html).endpoint())
 }
 
 /// An OpenAPI document and its page.
@@ -128,7 +155,7 @@ fn page(title: &str, spec_json: &str) -> (String, [String; 2]) {
     let script = between(&bundle, "<script charset=\"UTF-8\">", "</script>\n</head>");
     let (style, script) = style.zip(script).expect("the bundle has a style and a script");
     // A closing tag inside the script would end it.
-    let spec = spec_json.replace("</", "<\\/");
+    let spec = reading::for_people(spec_json).replace("</", "<\\/");
     let start = format!(
         "\nSwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
         displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n"

@@ -23,7 +23,7 @@ use crate::httpd::upgraded::Upgrades;
 use futures_util::FutureExt;
 use poem::http::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName,
-    HeaderValue, REFERRER_POLICY, STRICT_TRANSPORT_SECURITY, TRANSFER_ENCODING,
+    HeaderValue, REFERRER_POLICY, STRICT_TRANSPORT_SECURITY, TRANSFER_ENCODING, WWW_AUTHENTICATE,
     X_CONTENT_TYPE_OPTIONS,
 };
 use poem::http::uri::Scheme;
@@ -65,6 +65,8 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
         }
         // A browser would insist on HTTPS for every port of localhost.
         let is_strict = *request.scheme() == Scheme::HTTPS && !site::names_loopback(&request);
+        let is_browser =
+            request.headers().keys().any(|name| name.as_str().starts_with("sec-fetch-"));
         let mut held = None;
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
@@ -73,6 +75,11 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
         if let Err(full) = admission::charge(&mut response, held, &here).await {
             response = settle(admission::full(full), &here, route);
             let _ = admission::charge(&mut response, None, &here).await;
+        }
+        // Some clients send their password only when it is asked for. A browser would open its login box.
+        if response.status() == StatusCode::UNAUTHORIZED && !is_browser {
+            let basic = HeaderValue::from_static("Basic realm=\"tertulia\", charset=\"UTF-8\"");
+            response.headers_mut().append(WWW_AUTHENTICATE, basic);
         }
         finish(&mut response, &here, origin, is_strict);
         observe(&method, route, &here, response.status(), started);
@@ -96,6 +103,7 @@ impl<E: Endpoint<Output = Response>> Front<E> {
             // A path of the MOM routes has a template, but no row in the table of operations.
             mom: route.filter(|route| route.operation.is_none()).and_then(|_| MomCall::of(request)),
             query: query.unwrap_or_default(),
+            traceparent: super::trace::parent_of(request),
             address,
             is_local: site::is_local_only(request),
             admitted: OnceLock::new(),
@@ -241,7 +249,8 @@ fn discarding(response: Response, mut request: Request) -> Response {
 
 /// A query parameter that the operation does not have: a typo never passes silently.
 fn unknown_parameter(row: &Operation, here: &Here) -> Option<Problem> {
-    if !row.is_versioned() || here.query.is_empty() {
+    // Clients of event streams add parameters of their own when they reconnect, and give up after an error.
+    if !row.is_versioned() || here.query.is_empty() || row.is_event_stream() {
         return None;
     }
     let known = spec::query_parameters(row.id);

@@ -22,6 +22,7 @@ mod docs;
 pub mod dto;
 mod exposition;
 pub mod legacy;
+mod lenient;
 mod middleware;
 pub mod params;
 mod parsers;
@@ -33,6 +34,7 @@ mod run_to_end;
 mod site;
 pub mod spec;
 mod starting;
+mod trace;
 
 pub use readiness::Readiness;
 pub use starting::Starting;
@@ -123,7 +125,7 @@ pub fn endpoint_behind(
     let others = legacy::routes(docs::routes(Route::new()))
         .at(CONNECT, get(make(push::websocket::connect)))
         .nest("/", api.clone());
-    let routes = Routes { api, others }.boxed();
+    let routes = Routes { api, others, index: docs::index().map_to_response().boxed() }.boxed();
     let memory = app.broker.memory.clone();
     let app = Shared {
         broker: app.broker,
@@ -153,6 +155,8 @@ const CONNECT: &str = "/v1/connect";
 struct Routes {
     api: Arc<BoxEndpoint<'static, Response>>,
     others: Route,
+    /// The page at `/`. In `others` the API that is nested there would take its place.
+    index: BoxEndpoint<'static, Response>,
 }
 
 impl Endpoint for Routes {
@@ -162,6 +166,9 @@ impl Endpoint for Routes {
         let path = request.uri().path();
         if path.starts_with("/v1/") && path != CONNECT {
             return self.api.call(request).await;
+        }
+        if path == "/" {
+            return self.index.call(request).await;
         }
         self.others.call(request).await
     }

@@ -149,7 +149,6 @@ impl Problem {
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = Response::builder().status(status).content_type(CONTENT_TYPE).body(body);
         if status == StatusCode::UNAUTHORIZED {
-            // Never Basic: a browser would open its own login box and keep the password.
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         if let Some(seconds) = self.retry_after_seconds {
@@ -292,6 +291,10 @@ fn from_state(refusal: Refusal) -> Problem {
         Refusal::Draining => {
             Problem::new(codes::DRAINING, "the queue is being drained: it takes no messages")
         }
+        Refusal::NotDelayed => Problem::new(
+            codes::NOT_DELAYED,
+            "it is due, or was received before; to put it off, receive it and release it with delay_seconds",
+        ),
         Refusal::LayoutChanged => Problem::new(
             codes::LAYOUT_CHANGED,
             "another change is under way, or the layout has changed meanwhile; look at it again",

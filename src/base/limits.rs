@@ -22,7 +22,7 @@ pub const HEADER_FIELDS_MAX: usize = 100;
 /// Time a client has for a request's header.
 pub const HEADER_TIME: Duration = Duration::from_secs(10);
 /// Time a connection may stay open between two requests: longer than most clients keep one, so
-/// that the client closes it first and no request crosses the closing.
+/// that the client closes it first and no request crosses the closing. Setting `http.idle_seconds`.
 pub const IDLE_TIME: Duration = Duration::from_secs(75);
 /// Time a client has for the TLS handshake.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
@@ -140,6 +140,9 @@ pub const WAIT_SECONDS_MAX: i32 = 30;
 pub const LEASE_SECONDS_MAX: i32 = 43_200;
 /// Seconds of a lease where the queue says nothing else.
 pub const LEASE_SECONDS_DEFAULT: i32 = 30;
+/// Seconds for which the broker renews the lease of a pushed message, by default; at most
+/// [`LEASE_SECONDS_MAX`]. Metric `tertulia_leases_renewed_total`.
+pub const RENEWAL_SECONDS_DEFAULT: i32 = 1_800;
 /// Bytes of one message's body, attributes and content type, at most.
 pub const MESSAGE_BYTES_MAX: i32 = 16 << 20;
 /// Bytes of one message's body, attributes and content type, by default.
@@ -181,6 +184,8 @@ pub const FAILURES_MAX: i32 = 1_000;
 pub const FAILURES_DEFAULT: i32 = 10;
 /// Seconds of the back-off after a failure.
 pub const BACKOFF_SECONDS_MAX: i32 = 86_400;
+/// Seconds of the back-off after a first failure, by default.
+pub const BACKOFF_MIN_SECONDS_DEFAULT: i32 = 1;
 /// Seconds of the longest back-off after a failure, by default.
 pub const BACKOFF_SECONDS_DEFAULT: i32 = 600;
 /// Seconds for which the key of a send may be remembered; with 0 keys are refused.

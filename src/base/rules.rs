@@ -29,7 +29,7 @@ macro_rules! rules {
 
 rules! {
     /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
-    ALL: 25 = {
+    ALL: 27 = {
         /// Numbers of messages are drawn under the boot number of the running process.
         DotsNameTheBoot = "R10",
         /// A vote is about a content, not about a name alone.
@@ -43,6 +43,10 @@ rules! {
         EarlierBootsAreRefused = "R17",
         /// Replicas count a lease a little longer than its holder.
         ReplicasCountLeasesLonger = "R22",
+        /// A renewal by the broker never shortens a lease.
+        RenewalsNeverShorten = "R21",
+        /// A time to live ends with the death of its message.
+        DeathEndsTheTimeToLive = "R35",
         /// A dispatcher never draws a fence twice, even if its own replica granted nothing under it.
         FencesAreDrawnOnce = "R23",
         /// Fences only rise.

@@ -151,6 +151,10 @@ impl Listener for SystemListener {
         Box::pin(async {
             let (tcp, far) = self.inner.accept().await?;
             tcp.set_nodelay(true)?;
+            // A client whose machine is gone would else seem to take bytes for a quarter of an hour, and the
+            // leases of its event stream would be renewed for as long.
+            let unacknowledged_ms = super::limits::BODY_TIME.as_millis() as u32;
+            rustix::net::sockopt::set_tcp_user_timeout(&tcp, unacknowledged_ms)?;
             Ok((Box::new(tcp) as Box<dyn Stream>, far))
         })
     }

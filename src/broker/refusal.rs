@@ -87,6 +87,9 @@ pub enum Refusal {
     /// The queue accepts no more messages: it is deleted once it is empty.
     #[error("the queue is draining")]
     Draining,
+    /// The message is due, or was received before: its time cannot be changed.
+    #[error("the message is not delayed")]
+    NotDelayed,
     /// Another change of the layout is under way, or the layout kept changing.
     #[error("the layout has changed, or is being changed")]
     LayoutChanged,

@@ -20,6 +20,8 @@ const NONE: QueueChange = QueueChange {
     ordering: None,
     dead_letter: None,
     paused: None,
+    max_renewal_seconds: None,
+    dead_letter_expired: None,
 };
 
 /// All settings at their minimum, and at their maximum.
@@ -39,6 +41,8 @@ fn ends() -> [QueueChange; 2] {
         ordering: Some(Ordering::BestEffort),
         dead_letter: None,
         paused: Some(false),
+        max_renewal_seconds: Some(0),
+        dead_letter_expired: Some(false),
     };
     let most = QueueChange {
         lease_seconds: Some(43_200),
@@ -55,6 +59,8 @@ fn ends() -> [QueueChange; 2] {
         ordering: Some(Ordering::Group),
         dead_letter: None,
         paused: Some(true),
+        max_renewal_seconds: Some(43_200),
+        dead_letter_expired: Some(true),
     };
     [least, most]
 }
@@ -76,6 +82,8 @@ fn asked(config: &QueueConfig) -> QueueChange {
         ordering: Some(config.ordering),
         dead_letter: config.dead_letter.clone(),
         paused: Some(config.paused),
+        max_renewal_seconds: Some(config.max_renewal_seconds),
+        dead_letter_expired: Some(config.dead_letter_expired),
     }
 }
 
@@ -176,7 +184,8 @@ fn each_number_has_a_least_and_a_most() {
         backoff_min_seconds,
         backoff_max_seconds,
         dedup_seconds,
-        max_in_flight
+        max_in_flight,
+        max_renewal_seconds
     );
     for (given, field) in beyond {
         assert_eq!(fault(&given.check().unwrap_err()), field, "{given:?}");
@@ -199,13 +208,15 @@ fn what_differs_is_told_field_by_field() {
         ("retention_seconds", "315360000", "1209600"),
         ("delay_seconds", "315360000", "0"),
         ("max_failures", "1000", "10"),
-        ("backoff_min_seconds", "86400", "0"),
+        ("backoff_min_seconds", "86400", "1"),
         ("backoff_max_seconds", "86400", "600"),
         ("dedup_seconds", "604800", "600"),
         ("max_in_flight", "1000000", "120000"),
         ("max_bytes", "9007199254740991", "0"),
+        ("max_renewal_seconds", "43200", "1800"),
         ("ordering", "group", "best_effort"),
         ("paused", "true", "false"),
+        ("dead_letter_expired", "true", "false"),
     ];
     assert_eq!(told, all);
     assert_eq!(asked(&DEFAULTS).differences(&DEFAULTS), []);

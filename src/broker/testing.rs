@@ -188,3 +188,20 @@ pub(crate) fn fault(refusal: &Refusal) -> &str {
         other => panic!("{other}"),
     }
 }
+
+/// The set of a topic's subscriptions, as its record has it.
+pub(crate) fn readers_of(
+    broker: &Broker,
+    topic: crate::base::ids::Generation,
+) -> crate::protocol::stream::SubscriptionSet {
+    use crate::protocol::record::{Kind, RecordKey, Value};
+    match broker
+        .records
+        .catalog
+        .get(&RecordKey::new(Kind::Readers, topic.0))
+        .map(|it| it.value.clone())
+    {
+        Some(Value::Readers(set)) => set,
+        other => panic!("no set of readers: {other:?}"),
+    }
+}

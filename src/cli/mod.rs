@@ -172,6 +172,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 fn completions(shell: Shell) -> Result<(), Ends> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "tertulia", &mut script);
+    script.extend(remote::names::completion(shell).bytes());
     serve::print(script)
 }
 

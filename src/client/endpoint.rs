@@ -52,6 +52,13 @@ impl fmt::Display for Endpoint {
 }
 
 impl Endpoint {
+    /// Whether it is on this machine.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        self.host == "localhost"
+            || self.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+    }
+
     /// Reads `https://host[:port]`; the port is 443 where none is given.
     ///
     /// # Errors

@@ -41,6 +41,8 @@ pub struct HttpSettings {
     pub advertise: Option<Advertise>,
     /// `http.max_body_bytes`: bytes of one request's body, 1 KiB to 28 MiB.
     pub max_body_bytes: usize,
+    /// `http.idle_seconds`: how long a connection may stay open between two requests, 1 s to an hour.
+    pub idle: Duration,
     /// `http.certificate_file` and `http.key_file`: the operator's own certificate.
     pub certificate: Option<CertificateFiles>,
     /// `http.tls`: whether clients speak HTTPS. False only on loopback.
@@ -205,6 +207,7 @@ impl Default for Settings {
                 listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 7420)),
                 advertise: None,
                 max_body_bytes: limits::BODY_BYTES_MAX,
+                idle: limits::IDLE_TIME,
                 certificate: None,
                 tls: true,
                 cors_origins: Vec::new(),
@@ -313,6 +316,7 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, Fault> {
         listen,
         advertise,
         max_body_bytes: bytes_within("http.max_body_bytes", raw.max_body_bytes, 1 << 10, most)?,
+        idle: Duration::from_secs(within("http.idle_seconds", raw.idle_seconds, 1, 3_600)?),
         certificate,
         tls: raw.tls,
         cors_origins: raw.cors_origins.clone(),

@@ -39,6 +39,7 @@ const KEYS: &[(&str, Form)] = &[
     ("http.listen", Form::Text),
     ("http.advertise", Form::Text),
     ("http.max_body_bytes", Form::Number),
+    ("http.idle_seconds", Form::Number),
     ("http.certificate_file", Form::Text),
     ("http.key_file", Form::Text),
     ("http.tls", Form::Switch),
@@ -123,6 +124,8 @@ raw! {
         advertise: Option<String>,
         /// `http.max_body_bytes`
         max_body_bytes: u64,
+        /// `http.idle_seconds`
+        idle_seconds: u64,
         /// `http.certificate_file`
         certificate_file: Option<PathBuf>,
         /// `http.key_file`

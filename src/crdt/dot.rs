@@ -22,6 +22,8 @@ pub enum SendKey<'a> {
     Item(&'a str, u32),
     /// The message's own `dedup_id`.
     Dedup(&'a str),
+    /// The message that it replaces, where an operator has moved that one.
+    Successor(&'a str),
 }
 
 /// The name of a message within its stream. Only appended to: it is persisted and sent.
@@ -75,8 +77,17 @@ impl Dot {
                 hash.chain_update([0]).chain_update(index.to_be_bytes()).chain_update(key)
             }
             SendKey::Dedup(id) => hash.chain_update([1]).chain_update(id),
+            SendKey::Successor(old) => hash.chain_update([2]).chain_update(old),
         };
         Self::Keyed(first_half(hash))
+    }
+
+    /// The dot that a keyed message has after so many purges of its queue: each purge frees all keys [R34].
+    #[must_use]
+    pub fn after_purges(self, purges: u64) -> Self {
+        let Some(key) = self.key().filter(|_| purges > 0) else { return self };
+        let hash = Sha256::new().chain_update(b"tertulia/1 purged").chain_update(key.0);
+        Self::Keyed(first_half(hash.chain_update(purges.to_be_bytes())))
     }
 
     /// The dot of this message's copy: a pure function, so that copying twice stores one copy [F17]. For a

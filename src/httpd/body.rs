@@ -2,6 +2,7 @@
 //! refused is answered at once; what a client still sends of it is then read and thrown away for
 //! a while, because a socket closed over unread bytes takes the answer with it.
 
+use super::gzip;
 use super::upgraded::Upgrades;
 use crate::base::limits;
 use crate::base::memory::{Account, MemoryFull, Reservation};
@@ -129,6 +130,10 @@ impl ReadBody {
             Err(_) => Err(BodyRefusal::Timeout(BodyTimeout { within })),
         };
         match outcome {
+            Ok(bytes) if !bytes.is_empty() && gzip::is_packed(request)? => {
+                // Boxed: few bodies are packed, and all requests would carry the size of this future.
+                request.set_body(Box::pin(gzip::unpack(&bytes, limit, &mut held)).await?);
+            }
             Ok(bytes) => request.set_body(bytes),
             Err(refusal) => {
                 if matches!(refusal, BodyRefusal::TooLarge(_) | BodyRefusal::Full) {
@@ -208,11 +213,13 @@ async fn collect(
 }
 
 /// Why a body is not taken.
-enum BodyRefusal {
+pub(super) enum BodyRefusal {
     TooLarge(BodyTooLarge),
     Timeout(BodyTimeout),
     Full,
     Broken,
+    OtherCoding,
+    NoGzip,
 }
 
 impl BodyRefusal {
@@ -222,6 +229,17 @@ impl BodyRefusal {
             Self::Timeout(e) => ("body_timeout", e.into()),
             Self::Full => ("memory_full", MemoryFull.into()),
             Self::Broken => ("body_broken", BodyBroken.into()),
+            Self::OtherCoding => {
+                let detail = "Content-Encoding: send the body plain, or as gzip";
+                (
+                    "body_broken",
+                    poem::Error::from_string(detail, StatusCode::UNSUPPORTED_MEDIA_TYPE),
+                )
+            }
+            Self::NoGzip => {
+                let detail = "Content-Encoding says gzip, and the body is no whole gzip stream";
+                ("body_broken", poem::Error::from_string(detail, StatusCode::BAD_REQUEST))
+            }
         };
         metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
         error

@@ -15,7 +15,9 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use poem::http::header::{CONNECTION, HeaderName, HeaderValue};
 use poem::http::uri::Scheme;
+use poem::http::{Method, Version};
 use poem::web::{LocalAddr, RemoteAddr};
 use poem::{Addr, Endpoint as _, Request};
 use std::convert::Infallible;
@@ -34,6 +36,8 @@ pub(super) struct Door {
     pub(super) app: App,
     pub(super) tls: Option<tokio_rustls::TlsAcceptor>,
     pub(super) options: Options,
+    /// The header that tells HTTP/1.1 clients the idle time.
+    pub(super) keep_alive: HeaderValue,
     pub(super) local: SocketAddr,
     pub(super) spawn: Arc<dyn Spawn>,
     /// Connections, and the requests of HTTP/2 connections.
@@ -220,6 +224,7 @@ impl Door {
         scheme: Scheme,
         upgrades: Option<Upgrades>,
     ) -> hyper::Response<BoxBody<Bytes, io::Error>> {
+        let is_http2 = request.version() == Version::HTTP_2;
         let local = LocalAddr(Addr::SocketAddr(self.local));
         let remote = RemoteAddr(Addr::SocketAddr(far));
         let mut request = Request::from((request, local, remote, scheme));
@@ -229,10 +234,21 @@ impl Door {
         if let Some(refused) = refusal::judge(&request, self.options.header_bytes_max) {
             request.set_data(refused);
         }
-        self.app.get_response(request).await.into()
+        let is_head = request.method() == Method::HEAD;
+        let mut response = self.app.get_response(request).await;
+        // hyper sees to that only in HTTP/1.1.
+        if is_head && is_http2 {
+            drop(response.take_body());
+        }
+        // A client that knows the idle time closes first, so none of its requests crosses the closing.
+        if !is_http2 && !response.headers().contains_key(CONNECTION) {
+            response.headers_mut().insert(KEEP_ALIVE, self.keep_alive.clone());
+        }
+        response.into()
     }
 }
 
+const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 /// How often a silent HTTP/2 client is pinged.
 const HTTP2_PING_PERIOD: Duration = Duration::from_secs(20);
 /// How long the client has to answer the ping.

@@ -12,6 +12,7 @@
 mod answers;
 pub mod body;
 mod connection;
+mod gzip;
 mod heads;
 pub mod in_flight;
 mod io;
@@ -27,6 +28,7 @@ use connection::Door;
 use ipnet::IpNet;
 use poem::Response;
 use poem::endpoint::DynEndpoint;
+use poem::http::HeaderValue;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,6 +100,8 @@ impl Httpd {
         let door = Arc::new(Door {
             app: endpoint.into(),
             tls: tls.map(tokio_rustls::TlsAcceptor::from),
+            keep_alive: HeaderValue::try_from(format!("timeout={}", options.idle_time.as_secs()))
+                .expect("digits are fine in a header"),
             options,
             local: listener.local_addr(),
             spawn,

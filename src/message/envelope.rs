@@ -6,7 +6,6 @@ use crate::base::ids::{Generation, SubscriptionId, UserId};
 use crate::base::limits::ATTRIBUTE_KEY_CHARS_MAX;
 use crate::crdt::dot::Dot;
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,6 +72,8 @@ pub struct Content {
     pub topic: Option<String>,
     /// For a dead letter that was moved here: where and why it died.
     pub died: Option<Died>,
+    /// The W3C trace context of the request that sent it. Stays the last field: see [`Self::compared`].
+    pub traceparent: Option<String>,
 }
 
 /// Whether an attribute may have this key: 1 to 128 of `A–Z a–z 0–9 . _ -`.
@@ -113,6 +114,8 @@ pub enum DeathReason {
     MaxFailures,
     /// A consumer called it poison.
     Poison,
+    /// Its time was over, and its queue keeps such messages as dead letters.
+    Expired,
 }
 
 /// A keyed hash of a group's name: replicas tell groups apart without knowing them.
@@ -135,7 +138,15 @@ impl Content {
             group: None,
             topic: None,
             died: None,
+            traceparent: None,
         }
+    }
+
+    /// The part of its bytes by which a repeat under a key is known: all but the trace context, which each
+    /// try has anew [F2].
+    #[must_use]
+    pub fn compared<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        &bytes[..bytes.len() - encode(&self.traceparent, CONTENT_BYTES).len()]
     }
 
     /// Bytes that count against a queue's `max_message_bytes`.
@@ -151,10 +162,10 @@ impl Content {
         encode(self, self.size() + CONTENT_BYTES)
     }
 
-    /// Reads what `to_bytes` wrote, also in the older format without `Died::detail`, the last field.
+    /// Reads what `to_bytes` wrote.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        read_with_last(bytes)
+        postcard::from_bytes(bytes).ok()
     }
 }
 
@@ -226,10 +237,10 @@ impl Kept {
         encode(&(self.received_ms, &*self.envelope), self.envelope.weight())
     }
 
-    /// Reads what `to_bytes` wrote, also in the older format without `Envelope::original`.
+    /// Reads what `to_bytes` wrote.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (received_ms, envelope): (u64, Envelope) = read_with_last(bytes)?;
+        let (received_ms, envelope): (u64, Envelope) = postcard::from_bytes(bytes).ok()?;
         Some(Self { received_ms, envelope: Arc::new(envelope) })
     }
 
@@ -287,14 +298,6 @@ impl Header {
     }
 }
 
-/// Reads a value whose last field is optional. In bytes from before that field existed it is missing, and
-/// reads as none.
-fn read_with_last<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    const NONE: &[u8] = &[0];
-    let read = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
-    read(bytes).or_else(|| read(&[bytes, NONE].concat()))
-}
-
 impl Envelope {
     /// Bytes that it takes when stored and sent, or somewhat more.
     #[must_use]
@@ -309,10 +312,10 @@ impl Envelope {
         encode(self, self.weight())
     }
 
-    /// Reads what `to_bytes` wrote, also in the older format without `original`.
+    /// Reads what `to_bytes` wrote.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        read_with_last(bytes)
+        postcard::from_bytes(bytes).ok()
     }
 }
 
@@ -380,27 +383,23 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_letter_from_before_it_had_a_detail_still_opens() {
+    fn a_content_has_these_bytes_and_is_compared_without_its_trace_context() {
+        let detail = Some(Reason("why".into()));
         let died =
-            |detail| Died { place: "q".into(), reason: DeathReason::Poison, died_ms: 3, detail };
-        let with = |detail| Content {
-            body: Body::Text("a".into()),
-            content_type: "b".into(),
-            attributes: BTreeMap::new(),
-            routing_key: None,
-            group: None,
-            topic: None,
-            died: Some(died(detail)),
-        };
+            Some(Died { place: "q".into(), reason: DeathReason::Poison, died_ms: 3, detail });
+        let plain =
+            Content { content_type: "b".into(), died, ..Content::of(Body::Text("a".into())) };
         // body, content type, attributes, routing key, group, topic, died.
-        let old = [&[0, 1][..], b"a", &[1], b"b", &[0, 0, 0, 0], &[1, 1], b"q", &[1, 3]].concat();
-        assert_eq!(Content::from_bytes(&old), Some(with(None)));
-        assert_eq!(with(None).to_bytes(), [&old[..], &[0]].concat());
-        let told = with(Some(Reason("why".into())));
-        assert_eq!(told.to_bytes(), [&old[..], &[1, 3], b"why"].concat());
-        assert_eq!(Content::from_bytes(&told.to_bytes()), Some(told.clone()));
-        assert_eq!(Content::from_bytes(&old[..old.len() - 1]), None);
-        assert!(!format!("{told:?}").contains("why"));
+        let bytes =
+            [&[0, 1][..], b"a", &[1], b"b", &[0, 0, 0, 0], &[1, 1], b"q", &[1, 3, 1, 3], b"why"]
+                .concat();
+        let traced = Content { traceparent: Some("t".into()), ..plain.clone() };
+        for (content, end) in [(plain, &[0][..]), (traced, &[1, 1, b't'])] {
+            assert_eq!(content.to_bytes(), [&bytes[..], end].concat());
+            assert_eq!(content.compared(&content.to_bytes()), bytes);
+            assert!(!format!("{content:?}").contains("why"));
+            assert_eq!(Content::from_bytes(&content.to_bytes()), Some(content));
+        }
     }
 
     #[test]
@@ -413,6 +412,7 @@ mod tests {
             group: None,
             topic: None,
             died: None,
+            traceparent: None,
         };
         assert_eq!(content.size(), 3 + 3 + 3);
         assert_eq!(Content::from_bytes(&content.to_bytes()), Some(content.clone()));

@@ -168,6 +168,7 @@ mod tests {
             ]),
             created_ms: 1_000,
             updated_ms: 2_000,
+            purges: 0,
         })
     }
 
@@ -207,6 +208,7 @@ mod tests {
                 max_in_flight: 120_000,
                 dead_letter: Some("dead".into()),
                 paused: true,
+                max_renewal_seconds: 5,
             },
             filter: Filter {
                 routing_key: Some("a.#".into()),

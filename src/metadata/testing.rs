@@ -176,7 +176,8 @@ pub(crate) fn queue(name: &str) -> (RecordKey, Draft) {
     let (owner, ending, grants) = (UserId([1; 16]), Ending::No, BTreeMap::new());
     // As long as a wrapped key.
     let (config, data_key) = (record::tests::config(3), vec![1; 64]);
-    let queue = Queue { owner, config, ending, data_key, grants, created_ms, updated_ms };
+    let queue =
+        Queue { owner, config, ending, data_key, grants, created_ms, updated_ms, purges: 0 };
     let (generation, value) = (Generation([1; 16]), Value::Queue(queue));
     (RecordKey::new(Kind::Queue, name), Draft { generation, state: State::Live, value })
 }

@@ -81,8 +81,11 @@ impl Entrance {
         });
         let (local, stopping) = (listener.local_addr(), CancellationToken::new());
         let server = TaskTracker::new();
-        let options =
-            Options { proxies: settings.http.trusted_proxies.clone(), ..Options::default() };
+        let options = Options {
+            proxies: settings.http.trusted_proxies.clone(),
+            idle_time: settings.http.idle,
+            ..Options::default()
+        };
         let memory = options.memory.clone();
         let serving = Httpd::serve(
             listener,

@@ -28,6 +28,8 @@ pub struct Attempt {
     /// How often the message was redriven from the dead letters. Failures count from zero each time, so of
     /// two replicas' counts the one with more redrives is newer.
     pub redrives: u32,
+    /// Wall time of the last redrive, in ms; 0: there was none.
+    pub redriven_ms: u64,
 }
 
 /// The state of a lease.
@@ -146,6 +148,15 @@ impl Attempt {
     #[must_use]
     pub fn is_dead(&self, now_ms: u64) -> bool {
         self.death.is_some() && !self.is_held(now_ms)
+    }
+
+    /// The wall time from which the retention counts anew, in ms: that of the message's death or of its
+    /// redrive. `None`: it never died, so its time to live still holds [R35].
+    #[must_use]
+    pub fn retained_since_ms(&self) -> Option<u64> {
+        let since_ms = self.death.map(|death| death.died_ms);
+        let since_ms = since_ms.or((self.redrives > 0).then_some(self.redriven_ms));
+        since_ms.filter(|_| rule_on(Rule::DeathEndsTheTimeToLive))
     }
 
     /// When the message is due again, on the service clock, in ms.
@@ -271,8 +282,8 @@ pub fn copied(own: Option<Attempt>, told: Attempt, now_ms: u64) -> Option<Attemp
     if fate(&later) == fate(&kept.unwrap_or(own)) {
         return kept;
     }
-    let Attempt { death, redrives, failure_count, .. } = later;
-    Some(Attempt { death, redrives, failure_count, ..kept.unwrap_or(own) })
+    let Attempt { death, redrives, redriven_ms, failure_count, .. } = later;
+    Some(Attempt { death, redrives, redriven_ms, failure_count, ..kept.unwrap_or(own) })
 }
 
 /// The attempt whose lease a new replica goes by; `None`: its own, unchanged.
@@ -320,6 +331,7 @@ mod tests {
             hold,
             death: None,
             redrives: 0,
+            redriven_ms: 0,
         }
     }
 

@@ -97,6 +97,16 @@ pub enum Purpose {
     Bury,
     /// To drop expired messages. A replica grants it only if they have expired by its own clock.
     Expire,
+    /// To mark expired messages as dead: granted like [`Self::Expire`], and held like [`Self::Bury`].
+    BuryExpired,
+}
+
+impl Purpose {
+    /// Whether a replica has to read the messages, to see that they have expired.
+    #[must_use]
+    pub fn needs_expiry(self) -> bool {
+        matches!(self, Self::Expire | Self::BuryExpired)
+    }
 }
 
 /// One message of a lease.
@@ -182,6 +192,12 @@ pub enum SettleAction {
     Remove,
     /// A dead message is ready again, as if it had never failed.
     Redrive,
+    /// The lease ends this long from now at the earliest. The broker asks for that on behalf of a consumer,
+    /// which may have extended the lease further through another node [R21].
+    Renew {
+        /// In ms.
+        duration_ms: u64,
+    },
 }
 
 /// How the work on a message ended that is given back.

@@ -256,6 +256,10 @@ pub struct QueueConfig {
     pub dead_letter: Option<String>,
     /// Receives find nothing.
     pub paused: bool,
+    /// Seconds for which the broker renews the lease of a pushed message; 0: it does not.
+    pub max_renewal_seconds: i32,
+    /// A message whose time is over becomes a dead letter instead of being dropped.
+    pub dead_letter_expired: bool,
 }
 
 /// A topic's settings: those of a queue that concern what is kept.
@@ -353,6 +357,8 @@ pub struct SubscriptionConfig {
     pub dead_letter: Option<String>,
     /// Receives find nothing, and links move nothing.
     pub paused: bool,
+    /// Seconds for which the broker renews the lease of a pushed message; 0: it does not.
+    pub max_renewal_seconds: i32,
 }
 
 /// A subscription: a named reader of a topic. The generation of its record is its id.
@@ -408,6 +414,8 @@ pub struct Queue {
     pub created_ms: u64,
     /// Wall time of the last change, in ms.
     pub updated_ms: u64,
+    /// How many purges have begun. It is part of the names of keyed messages, so each purge frees all keys.
+    pub purges: u64,
 }
 
 impl std::fmt::Debug for Queue {
@@ -438,6 +446,8 @@ pub(crate) mod tests {
             ordering: Ordering::BestEffort,
             dead_letter: None,
             paused: false,
+            max_renewal_seconds: 1_800,
+            dead_letter_expired: false,
         }
     }
 }

@@ -8,6 +8,7 @@ pub(super) mod cache;
 pub(super) mod closings;
 pub mod damaged;
 pub(super) mod eligibility;
+mod expiry;
 pub(super) mod loading;
 pub(super) mod missed;
 pub mod routes;
@@ -23,14 +24,14 @@ pub mod unrepaired;
 use crate::base::clock::ServiceClock;
 use crate::base::hlc::HlcClock;
 use crate::base::ids::{Boot, Generation, NodeId, SubscriptionId};
-use crate::base::seams::{Spawn, blocking};
-use crate::message::envelope::{Envelope, Kept};
+use crate::base::seams::Spawn;
+use crate::message::envelope::Envelope;
 use crate::metadata::{Catalog, Layouts};
 use crate::protocol::op::{
-    Answer, Change, LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaRefusal, Reply, Request, Seal,
-    SettleOp, SubscriptionOp, Voter,
+    Answer, Change, LeaseOp, LeaseVote, OpHeader, ReplicaRefusal, Reply, Request, Seal, SettleOp,
+    SubscriptionOp, Voter,
 };
-use crate::protocol::stream::{Bounds, Place, Stream, StreamKind};
+use crate::protocol::stream::{Bounds, Stream, StreamKind};
 use crate::store::{Admission, Refused, Store, Ticket, WriteClass};
 use cache::LoadedStreams;
 use damaged::Damaged;
@@ -347,7 +348,7 @@ impl Replica {
     async fn lease_op(&self, op: &LeaseOp) -> Result<(Ticket, Answer), ReplicaRefusal> {
         let cell = self.cell(op.header.stream).await?;
         let mut op = op.clone();
-        if op.purpose != Purpose::Expire {
+        if !op.purpose.needs_expiry() {
             let (ticket, votes) = self.lease(&cell, &mut op)?;
             return Ok((ticket, Answer::Leased(votes)));
         }
@@ -361,27 +362,6 @@ impl Replica {
             false => LeaseVote::NotFit { due_in_ms: 0 },
         };
         Ok((ticket, Answer::Leased(over.into_iter().map(vote).collect())))
-    }
-
-    /// Which of some messages are over by this replica's own clock. It grants a lease to drop a message
-    /// only for these, so one fast clock expires nothing [F18].
-    async fn are_over(&self, cell: &StreamCell, op: &LeaseOp) -> Result<Vec<bool>, ReplicaRefusal> {
-        let retention_ms =
-            settings::reader(&self.parts.catalog, cell.generation, op.reader).retention_ms;
-        let (store, generation) = (self.parts.store.clone(), cell.generation);
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        // When sends under one key race, each replica keeps the stamp that it saw first.
-        let own = |state: &Stream| op.dots.iter().map(|dot| state.own_place(dot.place)).collect();
-        let places: Vec<Place> = cell.decide(|state| own(state));
-        let read = move || {
-            let of = |place| scan::message(&store, generation, place).ok().flatten();
-            places.into_iter().map(of).collect::<Vec<_>>()
-        };
-        let kept = blocking(&*self.parts.spawn, read).await;
-        let now_ms = self.parts.service.now_ms();
-        let is_over =
-            |kept: &Option<Kept>| kept.as_ref().is_some_and(|k| k.ends_ms(retention_ms) <= now_ms);
-        Ok(kept.iter().map(is_over).collect())
     }
 
     /// A counter above every one that was granted, also by replicas that were given up [R24].

@@ -10,7 +10,7 @@ pub(super) const SCHEMA_KEY: &[u8] = b"schema_version";
 /// The tag of that row: four bytes, little endian.
 pub(super) const SCHEMA_TAG: u8 = 1;
 /// The schema this program reads and writes.
-pub(super) const SCHEMA_VERSION: u32 = 4;
+pub(super) const SCHEMA_VERSION: u32 = 5;
 
 /// Until redb's first commit a file is no longer than this.
 const UNBORN_BYTES_MAX: u64 = 256 << 10;

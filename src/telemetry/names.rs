@@ -90,6 +90,8 @@ pub const METRICS: &[Metric] = &[
         "Receives that wait for a message."),
     metric("tertulia_push_connections", Gauge, Count, &["kind"],
         "Open event streams and WebSockets."),
+    metric("tertulia_leases_renewed_total", Counter, Count, &[],
+        "Leases of pushed messages that the broker has renewed for their consumers."),
     metric("tertulia_messages_pushed_total", Counter, Count, &[],
         "Messages pushed over event streams and WebSockets, repeats included."),
     metric("tertulia_messages_published_total", Counter, Count, &[],

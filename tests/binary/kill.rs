@@ -339,9 +339,12 @@ async fn set_up(client: &reqwest::Client, url: &str) -> String {
     let session: Value = session.json().await.unwrap();
     let token = session["token"].as_str().unwrap().to_owned();
     let things = [
-        (format!("queues/{QUEUE}"), json!({ "max_failures": 2 })),
-        (format!("queues/{GRAVES}"), json!({ "max_failures": 0 })),
-        (format!("queues/{MORTAL}"), json!({ "max_failures": 1, "dead_letter": GRAVES })),
+        (format!("queues/{QUEUE}"), json!({ "backoff_min_seconds": 0, "max_failures": 2 })),
+        (format!("queues/{GRAVES}"), json!({ "backoff_min_seconds": 0, "max_failures": 0 })),
+        (
+            format!("queues/{MORTAL}"),
+            json!({ "backoff_min_seconds": 0, "max_failures": 1, "dead_letter": GRAVES }),
+        ),
         (format!("topics/{TOPIC}"), json!({})),
         (format!("topics/{TOPIC}/subscriptions/link"), json!({ "deliver_to": QUEUE })),
     ];

@@ -110,8 +110,8 @@ impl Load {
         assert_eq!(status, 201);
         load.token = session["token"].as_str().unwrap().to_owned();
         // No message dies here: for a moment a dead one is in none of a queue's counts.
-        let few = json!({ "max_failures": 0, "lease_seconds": 5 });
-        let turns = json!({ "max_failures": 0, "lease_seconds": 5, "ordering": "group" });
+        let few = json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5 });
+        let turns = json!({ "max_failures": 0, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
         for (queue, config) in QUEUES.into_iter().zip([few, turns]) {
             let path = format!("queues/{queue}");
             assert_eq!(load.must(2, Method::PUT, &path, config).await.0, 201);

@@ -233,6 +233,7 @@ pub fn content(text: &str) -> Content {
         group: None,
         topic: None,
         died: None,
+        traceparent: None,
     }
 }
 
@@ -275,6 +276,7 @@ pub async fn put_queue(
         grants: BTreeMap::new(),
         created_ms: 0,
         updated_ms: 0,
+        purges: 0,
     };
     let draft = Draft { generation, state: State::Live, value: Value::Queue(queue) };
     registers.change(RecordKey::new(Kind::Queue, "q"), 0, draft).await.unwrap();

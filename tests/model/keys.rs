@@ -100,7 +100,7 @@ fn hear(stream: &mut Stream, told: Fact, third: Option<Option<u8>>, now_ms: u64)
     let (send, content, age_ms, is_open) = told;
     let (hlc, open) = (place(send).0, if is_open { vec![Q] } else { Vec::new() });
     let content_mac = [content; 32];
-    let fact = KeyedFact { id: KEY, content_mac, hlc, original: None, open, age_ms };
+    let fact = KeyedFact { id: KEY, content_mac, hlc, original: None, open, age_ms, matched: 0 };
     for (id, own) in stream.disputed(std::slice::from_ref(&fact), now_ms) {
         let mut told = BTreeMap::from([(NodeId(0), Some(own)), (NodeId(1), Some(content_mac))]);
         told.extend(third.map(|content| (NodeId(2), content.map(|it| [it; 32]))));

@@ -123,7 +123,17 @@ fn attempt((client, counter, until): Last) -> Attempt {
     };
     let (place, counter, requester) = (place(), counter.into(), requester(client));
     let (receive_count, failure_count, redrives) = (1, 0, 0);
-    Attempt { place, counter, requester, receive_count, failure_count, hold, death: None, redrives }
+    Attempt {
+        place,
+        counter,
+        requester,
+        receive_count,
+        failure_count,
+        hold,
+        death: None,
+        redrives,
+        redriven_ms: 0,
+    }
 }
 
 impl Leases {

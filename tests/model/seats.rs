@@ -243,7 +243,17 @@ fn attempt(client: u8) -> Attempt {
     let place = (Hlc { wall_ms: 1, logical: 0, node }, Dot::Minted { node, boot: Boot(1), seq: 1 });
     let (hold, requester) = (Hold::Leased { until_ms: NOW + 1 }, requester(client));
     let (counter, receive_count, failure_count, redrives) = (u64::from(client) + 1, 1, 0, 0);
-    Attempt { place, counter, requester, receive_count, failure_count, hold, death: None, redrives }
+    Attempt {
+        place,
+        counter,
+        requester,
+        receive_count,
+        failure_count,
+        hold,
+        death: None,
+        redrives,
+        redriven_ms: 0,
+    }
 }
 
 impl Model for Handover {

@@ -17,7 +17,9 @@ const AFTER_DEATH: i64 = 1 << 40;
 
 /// Makes both queues.
 pub async fn set_up(client: &mut Client) {
-    client.put(&format!("queues/{MORGUE}"), &json!({ "lease_seconds": 5 })).await;
+    client
+        .put(&format!("queues/{MORGUE}"), &json!({ "backoff_max_seconds": 0, "lease_seconds": 5 }))
+        .await;
     let mortal = json!({ "max_failures": 2, "lease_seconds": 5, "dead_letter": MORGUE });
     client.put(&format!("queues/{MORTAL}"), &mortal).await;
 }

@@ -90,7 +90,7 @@ impl TopicsSeen {
 /// Makes the topic, the queue and the link between them.
 pub async fn set_up(client: &mut Client) {
     let link = json!({ "deliver_to": INBOX });
-    let few = json!({ "max_failures": 3, "lease_seconds": 5 });
+    let few = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
     client.put(&format!("queues/{INBOX}"), &few).await;
     client.put(TOPIC, &json!({})).await;
     client.put(DAILY, &json!({ "dedup_seconds": DAILY_KEYS_S })).await;
@@ -162,7 +162,7 @@ async fn read(client: &mut Client) {
     let place = format!("{TOPIC}/subscriptions/r{}-{}", client.process, client.count);
     let place: &'static str = place.leak();
     let word = (client.dice.below(2) == 0).then(|| client.dice.below(WORDS));
-    let mut config = json!({ "max_failures": 3, "lease_seconds": 5 });
+    let mut config = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
     if let Some(word) = word {
         config["filter"] = json!({ "routing_key": format!("w{word}") });
     }

@@ -169,8 +169,8 @@ impl Client {
     async fn set_up(&mut self) {
         self.register().await;
         self.link.stay_at_first(true);
-        let few = json!({ "max_failures": 3, "lease_seconds": 5 });
-        let turns = json!({ "max_failures": 3, "lease_seconds": 5, "ordering": "group" });
+        let few = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
+        let turns = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
         for (queue, config) in QUEUES.iter().zip([few.clone(), turns, few]) {
             self.put(&format!("queues/{queue}"), &config).await;
         }

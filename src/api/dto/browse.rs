@@ -1,11 +1,14 @@
 //! Messages that are looked at, and what people do about many at once.
 
 use super::messages::{DeadLetterInfo, shown};
+use super::objects::present_list;
 use super::scalars::{Base64, Time};
 use super::validate::{Bound, Faults, Rule, Validate, bound};
 use super::{page, present};
 use crate::base::limits;
-use crate::broker::messages::browse::{self, Redriven};
+use crate::broker::messages::browse;
+use crate::broker::messages::redrive::{Letters, Redriven};
+use crate::broker::messages::send::Due;
 use crate::broker::messages::stats::{self, CopyState};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
@@ -92,6 +95,9 @@ pub struct BrowsedMessage {
     /// Where and why it died, if it did.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterInfo>,
+    /// The header `traceparent` of the request that sent it, if that had one (W3C Trace Context).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
     /// Why it is or is not handed out, for people.
     pub explanation: String,
 }
@@ -125,6 +131,7 @@ impl BrowsedMessage {
             leased_by: message.leased_by,
             lease_expires_at: message.lease_expires_ms.map(Time),
             topic: content.topic,
+            traceparent: content.traceparent,
             dead_letter: content.died.map(DeadLetterInfo::from),
             explanation: message.explanation,
         }
@@ -152,15 +159,36 @@ pub struct RedriveRequest {
     /// Messages at most, the oldest first. Default: 100.
     #[serde(default, deserialize_with = "present")]
     pub max_messages: Option<i32>,
+    /// Only these messages, instead of the oldest.
+    #[serde(default, deserialize_with = "present_list::<_, _, IDS_MAX>")]
+    pub message_ids: Option<Vec<String>>,
 }
+
+/// Messages that one redrive may name.
+const IDS_MAX: usize = 100;
 
 impl Validate for RedriveRequest {
     const MAY_BE_ABSENT: bool = true;
-    const BOUNDS: &'static [Bound] =
-        &[bound("max_messages", Rule::Number(1, limits::REDRIVE_BATCH_MAX as i64))];
+    const BOUNDS: &'static [Bound] = &[
+        bound("max_messages", Rule::Number(1, limits::REDRIVE_BATCH_MAX as i64)),
+        bound("message_ids", Rule::Distinct(1, IDS_MAX)),
+    ];
 
     fn validate(&self, faults: &mut Faults) {
         faults.number::<Self>("max_messages", self.max_messages);
+        if let Some(ids) = &self.message_ids {
+            faults.distinct::<Self>("message_ids", ids);
+        }
+    }
+}
+
+impl From<RedriveRequest> for Letters {
+    fn from(RedriveRequest { max_messages, message_ids }: RedriveRequest) -> Self {
+        let Some(mut ids) = message_ids else {
+            return Self::Oldest(max_messages.unwrap_or(limits::REDRIVE_BATCH_DEFAULT));
+        };
+        ids.truncate(max_messages.map_or(IDS_MAX, |max| max.unsigned_abs() as usize));
+        Self::Named(ids)
     }
 }
 
@@ -171,12 +199,64 @@ pub struct RedriveResult {
     pub moved_count: i64,
     /// Dead letters that are left: repeat until it is 0.
     pub remaining_count: i64,
+    /// Messages that were looked at and stay: they are no dead letters; or the queue or subscription in
+    /// which they died is gone, or you may not send there.
+    pub skipped_count: i64,
 }
 
 impl From<Redriven> for RedriveResult {
-    fn from(redriven: Redriven) -> Self {
-        Self { moved_count: redriven.moved, remaining_count: redriven.remaining }
+    fn from(Redriven { moved, remaining, skipped }: Redriven) -> Self {
+        Self { moved_count: moved, remaining_count: remaining, skipped_count: skipped }
     }
+}
+
+/// Another time for a delayed message: either `delay_seconds` or `deliver_at`.
+#[derive(Debug, Object, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RescheduleRequest {
+    /// Seconds from now until it is due; at most the queue's retention.
+    #[serde(default, deserialize_with = "present")]
+    pub delay_seconds: Option<i32>,
+    /// When it is due.
+    #[serde(default, deserialize_with = "present")]
+    pub deliver_at: Option<Time>,
+}
+
+impl Validate for RescheduleRequest {
+    const BOUNDS: &'static [Bound] =
+        &[bound("delay_seconds", Rule::Number(0, limits::DELAY_SECONDS_MAX as i64))];
+
+    fn validate(&self, faults: &mut Faults) {
+        faults.number::<Self>("delay_seconds", self.delay_seconds);
+        match (self.delay_seconds, self.deliver_at) {
+            (None, None) => faults.add(
+                "delay_seconds",
+                "either delay_seconds or deliver_at is required",
+                "required",
+            ),
+            (Some(_), Some(_)) => {
+                faults.add("deliver_at", "either delay_seconds or deliver_at, not both", "conflict")
+            }
+            _ => {}
+        }
+    }
+}
+
+impl From<RescheduleRequest> for Due {
+    fn from(request: RescheduleRequest) -> Self {
+        request
+            .deliver_at
+            .map_or(Self::After(request.delay_seconds.unwrap_or(0)), |at| Self::At(at.0))
+    }
+}
+
+/// A delayed message with its new time.
+#[derive(Debug, Object, Serialize)]
+pub struct RescheduleResult {
+    /// Its new id; the old one names nothing any more.
+    pub id: String,
+    /// When it is due.
+    pub ready_at: Time,
 }
 
 /// How many messages a queue, or a subscription, has, and who keeps them.

@@ -342,6 +342,9 @@ pub struct ReceivedMessage {
     /// Where and why it died, if it did.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterInfo>,
+    /// The header `traceparent` of the request that sent it, if that had one (W3C Trace Context).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
 }
 
 /// Where and why a message died.
@@ -349,8 +352,8 @@ pub struct ReceivedMessage {
 pub struct DeadLetterInfo {
     /// The queue in which it died.
     pub queue: String,
-    /// `max_failures`: it failed as often as its queue allows. `poison`: a consumer said so. More
-    /// may come.
+    /// `max_failures`: it failed as often as its queue allows. `poison`: a consumer said so.
+    /// `expired`: its time was over. More may come.
     pub reason: String,
     /// The last `reason` that a consumer gave when it released it as `failed` or `poison`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -364,6 +367,7 @@ impl From<broker::Died> for DeadLetterInfo {
         let reason = match letter.reason {
             DeathReason::MaxFailures => "max_failures",
             DeathReason::Poison => "poison",
+            DeathReason::Expired => "expired",
         };
         Self {
             queue: letter.place,
@@ -403,6 +407,7 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
             routing_key: content.routing_key,
             group: content.group,
             topic: content.topic,
+            traceparent: content.traceparent,
             dead_letter: content.died.map(DeadLetterInfo::from),
         }
     }

@@ -22,7 +22,7 @@ use poem_openapi::types::Type;
 use serde::{Deserialize, Deserializer};
 use validate::{Bound, Validate};
 
-/// For optional request fields: absent is fine, null is not.
+/// For optional request fields: absent is fine, null is not. `api::lenient` takes nulls out where they are allowed.
 ///
 /// # Errors
 /// When the value is not a `T`; null is none.
@@ -53,6 +53,7 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         of::<messages::OutgoingMessage>(),
         of::<messages::ReceiveRequest>(),
         of::<browse::RedriveRequest>(),
+        of::<browse::RescheduleRequest>(),
         of::<settlements::LeaseExtension>(),
         of::<settlements::ReleaseRequest>(),
         of::<settlements::SettlementRequest>(),

@@ -65,7 +65,7 @@ pub struct QueueConfig {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub max_failures: Option<i32>,
     /// Seconds until a message comes again after its first failure, and twice as long after each
-    /// next one; at most `backoff_max_seconds`. Default: 0.
+    /// next one; at most `backoff_max_seconds`. Default: 1.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub backoff_min_seconds: Option<i32>,
     /// The longest such pause, in seconds. Default: 600.
@@ -90,6 +90,14 @@ pub struct QueueConfig {
     /// Receives find nothing. Default: false.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub paused: Option<bool>,
+    /// Seconds for which the broker renews the lease of a message that it has pushed to an event
+    /// stream or a WebSocket, while the connection lives; 0: it does not. Default: 1800.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub max_renewal_seconds: Option<i32>,
+    /// A message whose `ttl_seconds` or `retention_seconds` is over becomes a dead letter instead of
+    /// being dropped. Default: false.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub dead_letter_expired: Option<bool>,
 }
 
 impl Validate for QueueConfig {
@@ -110,6 +118,7 @@ impl Validate for QueueConfig {
         bound("backoff_min_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
         bound("backoff_max_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
         bound("dedup_seconds", Rule::Number(0, limits::DEDUP_SECONDS_MAX as i64)),
+        bound("max_renewal_seconds", Rule::Number(0, limits::LEASE_SECONDS_MAX as i64)),
         bound("max_in_flight", Rule::Number(1, limits::IN_FLIGHT_MAX as i64)),
         bound("max_bytes", Rule::Number(0, limits::STREAM_BYTES_MAX)),
         bound("dead_letter", Rule::QueueOrNone),
@@ -125,6 +134,7 @@ impl Validate for QueueConfig {
         faults.number::<Self>("backoff_min_seconds", self.backoff_min_seconds);
         faults.number::<Self>("backoff_max_seconds", self.backoff_max_seconds);
         faults.number::<Self>("dedup_seconds", self.dedup_seconds);
+        faults.number::<Self>("max_renewal_seconds", self.max_renewal_seconds);
         faults.number::<Self>("max_in_flight", self.max_in_flight);
         faults.number::<Self>("max_bytes", self.max_bytes);
         faults.text::<Self>("dead_letter", self.dead_letter.as_deref());
@@ -148,6 +158,8 @@ impl From<QueueConfig> for QueueChange {
             ordering: config.ordering.map(Into::into),
             dead_letter: config.dead_letter,
             paused: config.paused,
+            max_renewal_seconds: config.max_renewal_seconds,
+            dead_letter_expired: config.dead_letter_expired,
         }
     }
 }
@@ -169,6 +181,8 @@ impl From<record::QueueConfig> for QueueConfig {
             ordering: Some(config.ordering.into()),
             dead_letter: config.dead_letter,
             paused: Some(config.paused),
+            max_renewal_seconds: Some(config.max_renewal_seconds),
+            dead_letter_expired: Some(config.dead_letter_expired),
         }
     }
 }

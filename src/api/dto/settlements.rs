@@ -10,7 +10,6 @@ use crate::broker::refusal::{Outcome, Refusal};
 use crate::broker::{Action, Lease, Reason, Settlement, Verdict};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// Seconds of a lease.
 const LEASE_SECONDS: Rule = Rule::Number(1, limits::LEASE_SECONDS_MAX as i64);
@@ -68,10 +67,10 @@ impl LeaseView {
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ReleaseOutcome {
-    /// Nothing was tried: it is ready again, and no failure is counted.
+    /// Nothing was tried: it goes behind the messages that are ready, and no failure is counted.
     #[default]
     HandedBack,
-    /// It was tried and failed: a failure is counted.
+    /// It was tried and failed: a failure is counted, and it pauses.
     Failed,
     /// It will never succeed: it is a dead letter at once.
     Poison,
@@ -125,7 +124,8 @@ pub fn release(
 /// Receipts in one list.
 const MAX: usize = limits::SETTLEMENT_BATCH_MAX;
 
-/// Many leases to settle: 1 to 1000 receipts, each once.
+/// Many leases to settle: 1 to 1000 receipts. One that is named twice is judged twice, in the order
+/// `ack`, `extend`, `release`.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SettlementRequest {
@@ -218,12 +218,6 @@ impl Validate for SettlementRequest {
         }
         faults.each("extend", self.extend.as_deref().unwrap_or_default());
         faults.each("release", self.release.as_deref().unwrap_or_default());
-        if self.receipts().map(|(_, _, r)| r).collect::<BTreeSet<_>>().len() < count {
-            let mut seen = BTreeSet::new();
-            if let Some((list, index, _)) = self.receipts().find(|(_, _, r)| !seen.insert(*r)) {
-                faults.add(&format!("{}[{index}]", list.word()), "each receipt once", "repeated");
-            }
-        }
     }
 }
 

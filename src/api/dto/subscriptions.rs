@@ -35,7 +35,7 @@ pub struct SubscriptionConfig {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub max_failures: Option<i32>,
     /// Seconds until a message is due again after its first failure; twice as long after each
-    /// next one. Default: 0.
+    /// next one. Default: 1.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub backoff_min_seconds: Option<i32>,
     /// The longest such pause. Default: 600.
@@ -51,6 +51,10 @@ pub struct SubscriptionConfig {
     /// Receives find nothing, and nothing is moved. Default: false.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub paused: Option<bool>,
+    /// Seconds for which the broker renews the lease of a message that it has pushed to an event
+    /// stream or a WebSocket, while the connection lives; 0: it does not. Default: 1800.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub max_renewal_seconds: Option<i32>,
 }
 
 impl Validate for SubscriptionConfig {
@@ -61,6 +65,7 @@ impl Validate for SubscriptionConfig {
         bound("max_failures", Rule::Number(0, limits::FAILURES_MAX as i64)),
         bound("backoff_min_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
         bound("backoff_max_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
+        bound("max_renewal_seconds", Rule::Number(0, limits::LEASE_SECONDS_MAX as i64)),
         bound("max_in_flight", Rule::Number(1, limits::IN_FLIGHT_MAX as i64)),
         bound("dead_letter", Rule::QueueOrNone),
     ];
@@ -72,6 +77,7 @@ impl Validate for SubscriptionConfig {
         faults.number::<Self>("max_failures", self.max_failures);
         faults.number::<Self>("backoff_min_seconds", self.backoff_min_seconds);
         faults.number::<Self>("backoff_max_seconds", self.backoff_max_seconds);
+        faults.number::<Self>("max_renewal_seconds", self.max_renewal_seconds);
         faults.number::<Self>("max_in_flight", self.max_in_flight);
         faults.text::<Self>("dead_letter", self.dead_letter.as_deref());
     }
@@ -141,6 +147,7 @@ impl From<SubscriptionConfig> for SubscriptionChange {
             max_in_flight: config.max_in_flight,
             dead_letter: config.dead_letter,
             paused: config.paused,
+            max_renewal_seconds: config.max_renewal_seconds,
             filter: config.filter.map(Into::into),
             start: config.start.map(|start| match start {
                 SubscriptionStart::New => record::Start::New,
@@ -168,6 +175,7 @@ impl From<Subscription> for SubscriptionConfig {
             max_in_flight: Some(config.max_in_flight),
             dead_letter: config.dead_letter,
             paused: Some(config.paused),
+            max_renewal_seconds: Some(config.max_renewal_seconds),
         }
     }
 }

@@ -9,8 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The pattern of texts that may stand in a header.
 pub const PRINTABLE_PATTERN: &str = "^[ -~]*$";
-/// The pattern of texts that a terminal shows as they are: without control characters.
-pub const LINE_PATTERN: &str = "^[^\\x00-\\x1f\\x7f-\\x9f]*$";
 /// The pattern of words joined by dots.
 pub const WORDS_PATTERN: &str = "^[^.]+(\\.[^.]+)*$";
 /// The pattern of bytes: standard base64 with padding, and no bits left over.
@@ -237,16 +235,14 @@ impl Rule {
     pub fn keywords(&self) -> Vec<(&'static str, serde_json::Value)> {
         match *self {
             Self::Number(min, max) => vec![("minimum", min.into()), ("maximum", max.into())],
-            Self::Text(min, max) => vec![("minLength", min.into()), ("maxLength", max.into())],
+            // No pattern of control characters means the same in Ruby, PHP and Java.
+            Self::Text(min, max) | Self::Line(min, max) => {
+                vec![("minLength", min.into()), ("maxLength", max.into())]
+            }
             Self::Printable(min, max) => vec![
                 ("minLength", min.into()),
                 ("maxLength", max.into()),
                 ("pattern", PRINTABLE_PATTERN.into()),
-            ],
-            Self::Line(min, max) => vec![
-                ("minLength", min.into()),
-                ("maxLength", max.into()),
-                ("pattern", LINE_PATTERN.into()),
             ],
             Self::Words(max) => vec![
                 ("minLength", 1.into()),

@@ -110,11 +110,8 @@ pub async fn open_exchange(
         // An existing topic has the rights that its owner gave it.
         Ok(_) | Err(Refusal::Forbidden { .. }) => {}
         Err(Refusal::TopicNotFound) => {
-            let put = Box::pin(broker.objects.put_topic(by, &topic, TopicChange::default())).await;
-            if is_new(put)? {
-                let rights = [Right::Publish, Right::Subscribe];
-                Box::pin(broker.objects.put_topic_grant(by, &topic, "*", rights)).await?;
-            }
+            let (given, open) = (TopicChange::default(), [Right::Publish, Right::Subscribe]);
+            is_new(Box::pin(broker.objects.put_open_topic(by, &topic, given, &open)).await)?;
         }
         Err(other) => return Err(other.into()),
     }

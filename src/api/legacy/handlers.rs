@@ -13,6 +13,7 @@ use crate::broker::{
     self, Body, Broker, Caller, Credential, Deleted, Durability, Messages, OutgoingMessage,
     QueueChange, SendStatus, SessionTerms, Source, TopicChange,
 };
+use crate::protocol::record::Right;
 use poem::{Request, RequestBody};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -155,8 +156,9 @@ impl Call<'_> {
 
     async fn create_topic(&self) -> RouteResult {
         let name = self.topic();
-        let put =
-            Box::pin(self.broker.objects.put_topic(self.by, name, TopicChange::default())).await;
+        // As in the original, any user may subscribe, and only the owner publishes.
+        let (given, open) = (TopicChange::default(), [Right::Subscribe]);
+        let put = Box::pin(self.broker.objects.put_open_topic(self.by, name, given, &open)).await;
         let taken = || Refused::new(403, format!("Ya existe un tópico con el nombre {name}."));
         declared(put, taken)?;
         Ok(Said::new(format!("El tópico {name} está listo.")))

@@ -131,7 +131,15 @@ fn events(feed: Feed) -> impl Stream<Item = io::Result<Bytes>> + Send {
 fn message_event(message: &ReceivedMessage) -> String {
     // JSON escapes its line ends: it is one line.
     let json = serde_json::to_string(message).expect("a message is plain data");
-    format!("event: message\nid: {}\ndata: {json}\n\n", message.id)
+    let mut event = format!("event: message\nid: {}\ndata: {json}\n\n", message.id);
+    // Some clients also split lines at these characters, which JSON leaves as they are.
+    for (end, escaped) in [("\u{85}", "\\u0085"), ("\u{2028}", "\\u2028"), ("\u{2029}", "\\u2029")]
+    {
+        if event.contains(end) {
+            event = event.replace(end, escaped);
+        }
+    }
+    event
 }
 
 fn closing_event(end: End) -> String {

@@ -3,11 +3,12 @@
 use crate::api::auth::Auth;
 use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::browse::{
-    BrowsedMessage, MessageInclude, MessagePage, RedriveRequest, RedriveResult,
+    BrowsedMessage, MessageInclude, MessagePage, RedriveRequest, RedriveResult, RescheduleRequest,
+    RescheduleResult,
 };
+use crate::api::dto::scalars::Time;
 use crate::api::params::{MessageSegment, Path, QueueSegment};
 use crate::api::problem::Problem;
-use crate::base::limits;
 use crate::broker::messages::browse;
 use crate::broker::{Page, Source};
 use poem_openapi::OpenApi;
@@ -55,7 +56,28 @@ impl Browsing {
         Ok(Empty::done())
     }
 
-    /// Make dead letters ready again
+    /// Give a delayed message another time
+    #[oai(
+        path = "/queues/:queue/messages/:message_id",
+        method = "patch",
+        operation_id = "reschedule_message"
+    )]
+    async fn reschedule(
+        &self,
+        auth: Auth,
+        /// The queue's name.
+        queue: Path<QueueSegment>,
+        /// The message's id: paste yours.
+        message_id: Path<MessageSegment>,
+        body: Body<RescheduleRequest>,
+    ) -> Result<JsonResponse<RescheduleResult>, Problem> {
+        let messages = &auth.app.broker.messages;
+        let moving = messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into());
+        let moved = Box::pin(moving).await?;
+        Ok(JsonResponse::ok(RescheduleResult { id: moved.id, ready_at: Time(moved.ready_ms) }))
+    }
+
+    /// Bring dead letters back
     #[oai(path = "/queues/:queue/redrives", method = "post", operation_id = "redrive_queue")]
     async fn redrive(
         &self,
@@ -65,8 +87,8 @@ impl Browsing {
         body: Body<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
-        let max = body.0.max_messages.unwrap_or(limits::REDRIVE_BATCH_DEFAULT);
-        Ok(JsonResponse::ok(broker.messages.redrive(&auth.caller, source, max).await?.into()))
+        let redriving = Box::pin(broker.messages.redrive(&auth.caller, source, body.0.into()));
+        Ok(JsonResponse::ok(redriving.await?.into()))
     }
 }
 

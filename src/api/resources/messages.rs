@@ -10,6 +10,7 @@ use crate::api::dto::messages::{
 };
 use crate::api::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
 use crate::api::problem::{FieldError, Problem};
+use crate::api::trace::traced;
 use crate::base::limits;
 use crate::broker::{self, Source};
 use crate::httpd::in_flight::InFlight;
@@ -37,7 +38,7 @@ impl Messages {
         body: Body<SendRequest>,
     ) -> Result<JsonResponse<SendResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
-        let messages = body.0.messages.into_iter().map(Into::into).collect();
+        let messages = traced(body.0.messages, auth.traceparent.as_ref());
         let (broker, by) = (&auth.app.broker, &auth.caller);
         judge_batch(
             Box::pin(broker.messages.send(by, &queue.0.0, messages, durability, key.0.as_deref()))

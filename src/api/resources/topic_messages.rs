@@ -6,7 +6,8 @@ use super::settlements::{extend_one, settle_all, settle_one};
 use crate::api::auth::Auth;
 use crate::api::body::{Body, Empty, JsonResponse};
 use crate::api::dto::browse::{
-    BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult,
+    BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
+    RedriveResult,
 };
 use crate::api::dto::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
 use crate::api::dto::publish::PublishResponse;
@@ -18,6 +19,7 @@ use crate::api::params::{
     SubscriptionSegment, TopicSegment,
 };
 use crate::api::problem::Problem;
+use crate::api::trace::traced;
 use crate::broker::{Action, PublishResult, Settlement, Source};
 use poem_openapi::OpenApi;
 
@@ -57,7 +59,7 @@ impl TopicMessages {
         body: Body<SendRequest>,
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
-        let messages = body.0.messages.into_iter().map(Into::into).collect();
+        let messages = traced(body.0.messages, auth.traceparent.as_ref());
         let (broker, by) = (&auth.app.broker, &auth.caller);
         let (route, key) = (require_route.get(), key.0.as_deref());
         let publish =
@@ -113,6 +115,27 @@ impl TopicMessages {
         let purging = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
         let purged_count = purging.await?;
         Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
+    }
+
+    /// Bring dead letters of a subscription back
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/redrives",
+        method = "post",
+        operation_id = "redrive_subscription"
+    )]
+    async fn redrive(
+        &self,
+        auth: Auth,
+        /// The topic's name.
+        topic: Path<TopicSegment>,
+        /// The subscription's name.
+        subscription: Path<SubscriptionSegment>,
+        body: Body<RedriveRequest>,
+    ) -> Result<JsonResponse<RedriveResult>, Problem> {
+        let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
+        Ok(JsonResponse::ok(
+            Box::pin(messages.redrive(&auth.caller, source, body.0.into())).await?.into(),
+        ))
     }
 
     /// Look at one message of a subscription

@@ -23,21 +23,8 @@ node.\n\nTo try it here: `register_user`, then **Authorize** with *basic* (name 
 two. Then `put_queue`, `send_messages`, `receive_messages`, and `ack_message` with the receipt \
 that you received.\n\nEverything that fails is an RFC 9457 `application/problem+json`; branch on \
 its `code`. Words in `code`, `status` and `state` may grow: take one you do not know as \"other\". \
-Optional fields are left out, never null.\n\nThe permanent connection is the WebSocket \
-`GET /v1/connect` (subprotocol `tertulia.v1`). Authenticate by `Authorization`, or within 5 s by \
-the first frame `{\"op\":\"hello\",\"ref\":1,\"token\":\"…\"}`. Frames are JSON texts. You \
-send `{\"op\", \"ref\", …}`: `send` (`queue`, `messages`, `idempotency_key`), `publish` (`topic`, \
-`messages`, `idempotency_key`), `subscribe` (`queue`, or `topic` and \
-`subscription`; `credit` of 1 to 1000, `lease_seconds`), `credit` (`consumer`, `credit`: adds), `unsubscribe` (`consumer`), `ack` \
-(`receipt`), `extend` (`receipt`, `lease_seconds`), `release` (`receipt`, `outcome`, `delay_seconds`, `reason`). Each is \
-answered by `{\"ref\", \"status\", \"body\"}`, status and body of the REST route, in the order in \
-which they are done; `subscribe` by `{\"consumer\"}`. Messages come as `{\"event\": \"message\", \
-\"consumer\", \"message\": ReceivedMessage}` while credit lasts; a consumer that may receive no more \
-as `{\"event\": \"ended\", \"consumer\", \"problem\": Problem}`. Answer pings: after 60 s of \
-silence the node closes. Close with 1000 to hand unsettled messages back without a failure; any \
-other end counts one each. A session that ends closes with 4401; a node that stops sends \
-`{\"event\": \"closing\"}` and closes with 1001. A browser's `Origin` must be this node's or listed \
-in `http.cors_origins`.";
+Answers leave optional fields out; in a request null means the same, except in a PATCH.\n\nThe \
+WebSocket `/v1/connect` has [a page of its own](/docs/websocket).";
 
 /// The whole document.
 #[must_use]
@@ -168,7 +155,19 @@ fn operation(row: &Operation, mut generated: Value) -> Value {
     if let Some(mut body) = generated.get_mut("requestBody").map(Take::take) {
         let example = examples::request(row.id);
         let example = example.unwrap_or_else(|| panic!("`{}` has no example", row.id));
-        body["content"]["application/json"]["example"] = parsed(example);
+        let media = &mut body["content"]["application/json"];
+        match examples::variants(row.id) {
+            [] => media["example"] = parsed(example),
+            more => {
+                let all = [("plain", "As simple as it gets", example)]
+                    .into_iter()
+                    .chain(more.iter().copied());
+                let named = |(name, about, text): (&str, &str, &str)| {
+                    (name.into(), map([("summary", about.into()), ("value", parsed(text))]))
+                };
+                media["examples"] = Value::Mapping(all.map(named).collect());
+            }
+        }
         operation.insert("requestBody".into(), body);
     }
     operation.insert("responses".into(), responses(row, &generated["responses"]));
@@ -318,7 +317,10 @@ fn components(mut schemas: Value) -> Value {
             map([
                 ("X-Request-Id", text("Names the request in the node's log.")),
                 ("ETag", text("Names this version of the object, for `If-Match`.")),
-                ("WWW-Authenticate", text("Always `Bearer`.")),
+                (
+                    "WWW-Authenticate",
+                    text("`Bearer`; also `Basic`, unless the request comes from a browser."),
+                ),
                 ("Retry-After", number),
             ]),
         ),

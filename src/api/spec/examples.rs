@@ -31,7 +31,8 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "put_topic_grant" => r#"{"rights": ["publish", "subscribe"]}"#,
         "put_subscription" => r#"{"filter": {"routing_key": "sports.#"}}"#,
         "update_subscription" => r#"{"lease_seconds": 60}"#,
-        "redrive_queue" => r#"{"max_messages": 100}"#,
+        "redrive_queue" | "redrive_subscription" => r#"{"max_messages": 100}"#,
+        "reschedule_message" => r#"{"delay_seconds": 60}"#,
         "send_messages" => {
             r#"{"messages": [{"body": "hello", "attributes": {"kind": "greeting"}}]}"#
         }
@@ -48,6 +49,32 @@ pub fn request(operation: &str) -> Option<&'static str> {
         }
         _ => return None,
     })
+}
+
+/// Further bodies of a request, by operation id: name, summary and text of each.
+#[must_use]
+pub fn variants(operation: &str) -> &'static [(&'static str, &'static str, &'static str)] {
+    match operation {
+        "send_messages" | "publish_messages" => &[
+            (
+                "delay",
+                "Due in a minute",
+                r#"{"messages": [{"body": "later", "delay_seconds": 60}]}"#,
+            ),
+            (
+                "key",
+                "Stored once, however often it is sent",
+                r#"{"messages": [{"body": "once", "dedup_id": "order-17"}]}"#,
+            ),
+            (
+                "group",
+                "In order within its group",
+                r#"{"messages": [{"body": "first", "group": "table-4"}]}"#,
+            ),
+            ("bytes", "Bytes instead of text", r#"{"messages": [{"body_base64": "AAEC"}]}"#),
+        ],
+        _ => &[],
+    }
 }
 
 /// A path parameter, by operation id and name.
@@ -85,8 +112,9 @@ const QUEUE: &str = r#"{"name": "orders", "owner": "alice", "state": "live",
     "etag": "MQ", "my_rights": ["send", "receive", "browse", "manage"],
     "config": {"lease_seconds": 30, "max_message_bytes": 1048576, "replicas": 3,
     "retention_seconds": 1209600, "delay_seconds": 0, "max_failures": 10,
-    "backoff_min_seconds": 0, "backoff_max_seconds": 600, "dedup_seconds": 600,
-    "max_in_flight": 120000, "max_bytes": 0, "ordering": "best_effort", "paused": false},
+    "backoff_min_seconds": 1, "backoff_max_seconds": 600, "dedup_seconds": 600,
+    "max_in_flight": 120000, "max_bytes": 0, "ordering": "best_effort", "paused": false,
+    "max_renewal_seconds": 1800, "dead_letter_expired": false},
     "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
     "oldest_age_seconds": 7, "receivers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
@@ -106,8 +134,8 @@ const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alic
     "status": "active", "created_at": "2026-01-02T03:04:05.678Z",
     "updated_at": "2026-01-02T03:04:05.678Z", "etag": "MQ",
     "config": {"filter": {"routing_key": "sports.#"}, "start": "new", "lease_seconds": 30,
-    "max_failures": 10, "backoff_min_seconds": 0, "backoff_max_seconds": 600,
-    "max_in_flight": 120000, "paused": false},
+    "max_failures": 10, "backoff_min_seconds": 1, "backoff_max_seconds": 600,
+    "max_in_flight": 120000, "paused": false, "max_renewal_seconds": 1800},
     "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
     "oldest_age_seconds": 7, "receivers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
@@ -197,7 +225,8 @@ fn message_answer(schema: &str) -> Option<String> {
             "failed_count": 0}"#
         }
         "PurgeResult" => r#"{"purged_count": 12, "approximate": false}"#,
-        "RedriveResult" => r#"{"moved_count": 2, "remaining_count": 0}"#,
+        "RedriveResult" => r#"{"moved_count": 2, "remaining_count": 0, "skipped_count": 0}"#,
+        "RescheduleResult" => r#"{"id": "Xk2abcdefgh", "ready_at": "2026-01-02T03:05:05.678Z"}"#,
         "Liveness" => r#"{"status": "live"}"#,
         "Readiness" => r#"{"ready": true}"#,
         "text/plain" => r#""tertulia_http_connections 1\n""#,

@@ -30,7 +30,7 @@ static LINKS: &[Links] = &[
     Links { from: "put_queue", to: &["send_messages", "receive_messages"], with: &[QUEUE] },
     Links {
         from: "send_messages",
-        to: &["get_message", "delete_message"],
+        to: &["get_message", "reschedule_message", "delete_message"],
         with: &[QUEUE, ("message_id", "$response.body#/results/0/id")],
     },
     Links {

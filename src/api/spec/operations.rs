@@ -1,6 +1,10 @@
 //! THE table: a row per operation. The document, the answers' check, `Allow` and the log's route
 //! templates all read it.
 
+mod table;
+
+pub use table::OPERATIONS;
+
 use crate::api::codes::{self, Code};
 use crate::base::limits;
 
@@ -105,6 +109,12 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// Whether it answers with server-sent events.
+    #[must_use]
+    pub fn is_event_stream(&self) -> bool {
+        self.path.ends_with("/stream")
+    }
+
     /// Every code it may answer with, by status.
     #[must_use]
     pub fn codes(&self) -> Vec<Code> {
@@ -195,6 +205,8 @@ pub const TAGS: &[(&str, &str)] = &[
 
 /// The paths that are served beside the operations, all by `GET`.
 pub const DOCUMENTS: &[&str] = &[
+    "/",
+    "/docs/websocket",
     "/openapi.json",
     "/openapi.yaml",
     "/docs",
@@ -205,296 +217,6 @@ pub const DOCUMENTS: &[&str] = &[
     "/mom/docs",
     "/mom/docs/",
 ];
-
-macro_rules! operations {
-    ($($id:ident $method:ident $path:literal $tag:ident $needs:expr;
-        $($flag:ident)* [$($status:literal $text:literal),*] [$($code:ident),*] $about:literal;)*) => {
-        /// The rows, in the document's order.
-        pub static OPERATIONS: &[Operation] = &[$(Operation {
-            id: stringify!($id),
-            method: stringify!($method),
-            path: $path,
-            tag: stringify!($tag),
-            needs: $needs,
-            body: operations!(@ body $($flag)*),
-            etag: operations!(@ etag $($flag)*),
-            success: &[$(($status, $text)),*],
-            about: $about,
-            own: &[$(codes::$code),*],
-        }),*];
-    };
-    (@ body body $($rest:ident)*) => { true };
-    (@ etag etag $($rest:ident)*) => { true };
-    (@ $want:ident $other:ident $($rest:ident)*) => { operations!(@ $want $($rest)*) };
-    (@ $want:ident) => { false };
-}
-
-use Needs::{
-    Admin, AnyRight, AnyTopicRight, AnyUser, Creator, Nobody, OpenRegistration, Own, QueueOwner,
-    Right, SelfOrAdmin, Subscriber, TopicOwner, TopicRight,
-};
-
-operations! {
-    register_user POST "/v1/users" users OpenRegistration;
-        body etag [201 "The user."]
-        [UNAUTHENTICATED, REGISTRATION_CLOSED, NAME_TAKEN, USER_NOT_FOUND, RATE_LIMITED]
-        "While a cluster has no administrator, a user becomes one by registering with `setup_token`, or \
-        on the machine of a node that listens on a loopback address.";
-    list_users GET "/v1/users" users Admin;
-        [200 "A page of users, by name."] [FORBIDDEN] "";
-    get_current_user GET "/v1/users/me" users AnyUser;
-        etag [200 "The user."] [] "";
-    get_user GET "/v1/users/{username}" users SelfOrAdmin;
-        etag [200 "The user."] [FORBIDDEN, USER_NOT_FOUND]
-        "Somebody else is 403, whether or not there is such a user.";
-    update_user PATCH "/v1/users/{username}" users SelfOrAdmin;
-        body etag [200 "The user as changed."]
-        [FORBIDDEN, USER_NOT_FOUND, PRECONDITION_FAILED]
-        "Yourself: the password only, with `current_password`. A new password, or `disabled`, \
-        ends the user's other sessions. A new password also ends the API keys, unless `keep_api_keys`.";
-    delete_user DELETE "/v1/users/{username}" users SelfOrAdmin;
-        [204 "The user is gone."] [FORBIDDEN, USER_NOT_FOUND, STILL_OWNS, PRECONDITION_FAILED, QUOTA]
-        "Sessions, keys and grants go with the user; messages sent keep the sender's name.";
-
-    create_session POST "/v1/sessions" sessions Nobody;
-        body [201 "The session and its token."] [BAD_CREDENTIALS, FORBIDDEN, RATE_LIMITED]
-        "Unknown users and wrong passwords get the same answer after the same time.";
-    list_sessions GET "/v1/sessions" sessions AnyUser;
-        [200 "A page of your sessions."] [] "";
-    delete_current_session DELETE "/v1/sessions/current" sessions AnyUser;
-        [204 "The session has ended."] [SESSION_NOT_FOUND]
-        "Ends the session that this request comes by. No node accepts its token any more.";
-    delete_session DELETE "/v1/sessions/{session_id}" sessions Own;
-        [204 "The session has ended."] [SESSION_NOT_FOUND]
-        "No node accepts its token any more.";
-
-    create_api_key POST "/v1/api-keys" api_keys AnyUser;
-        body [201 "The key with its secret, shown once."] [QUOTA] "";
-    list_api_keys GET "/v1/api-keys" api_keys AnyUser;
-        [200 "A page of your API keys."] [] "";
-    delete_api_key DELETE "/v1/api-keys/{api_key_id}" api_keys AnyUser;
-        [204 "The key is gone."] [API_KEY_NOT_FOUND]
-        "Your own alone: those of others are not found, not even by administrators.";
-
-    put_queue PUT "/v1/queues/{queue}" queues AnyUser;
-        body etag [200 "It exists and is as you want it.", 201 "It is created."]
-        [NAME_TAKEN, CONFIG_DIFFERS, DRAINING, QUOTA]
-        "If it exists and you own or manage it, only the fields you give must match: declare \
-        your queues at every start.";
-    list_queues GET "/v1/queues" queues AnyUser;
-        [200 "A page of the queues that you may see, by name."] []
-        "Without `stats`, unless `include=stats` asks for them.";
-    get_queue GET "/v1/queues/{queue}" queues AnyRight;
-        etag [200 "The queue."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
-    update_queue PATCH "/v1/queues/{queue}" queues Right("manage");
-        body etag [200 "The queue as changed."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, PRECONDITION_FAILED]
-        "Fields that are absent stay. `ordering` and `replicas` cannot change.";
-    delete_queue DELETE "/v1/queues/{queue}" queues QueueOwner;
-        [202 "It is being drained, and deleted when its last message is settled.",
-        204 "It is gone, with its messages."]
-        [NOT_OWNER, QUEUE_NOT_FOUND, NOT_EMPTY, PRECONDITION_FAILED]
-        "`discard`: its messages are gone at once and for good. `drain`: sends are refused, the \
-        rest goes on until the last message is settled. `refuse`: only if it is empty.";
-    purge_queue DELETE "/v1/queues/{queue}/messages" queues Right("manage");
-        [200 "How many messages were taken out."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Takes out everything that was acknowledged to its sender before the call, leased and \
-        delayed messages and dead letters too, and nothing that is sent after the answer.";
-    redrive_queue POST "/v1/queues/{queue}/redrives" queues Right("manage");
-        body [200 "How many dead letters are ready again."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "The oldest first, as if they had never failed. Repeat until `remaining_count` is 0.";
-    list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
-        [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
-    put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
-        body [200 "The grant."] [NOT_OWNER, QUEUE_NOT_FOUND, USER_NOT_FOUND, QUOTA]
-        "Replaces what that user was granted before. An API key grants only rights that are among its scopes.";
-    delete_queue_grant DELETE "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
-        [204 "There is no such grant, or none any more."]
-        [NOT_OWNER, QUEUE_NOT_FOUND, USER_NOT_FOUND] "";
-
-    send_messages POST "/v1/queues/{queue}/messages" messages Right("send");
-        body [201 "At least one message is stored; each has its result."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, DRAINING, IDEMPOTENCY_MISMATCH, QUOTA]
-        "`quorum`: on disk on a majority before the answer. `all`: waits up to 5 seconds for the \
-        others too. A request of which nothing is stored is never a success: it is the problem \
-        of its first message. Repeat a request under the same `Idempotency-Key`: what is stored already \
-        is a `duplicate` with the same id, the rest is stored now.";
-    browse_messages GET "/v1/queues/{queue}/messages" messages Right("browse");
-        [200 "A page of messages, in dispatch order."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Changes nothing. At most 8 MiB of bodies are looked at for one page: it may be shorter \
-        than asked for, even empty, and have a next one.";
-    get_message GET "/v1/queues/{queue}/messages/{message_id}" messages Right("browse");
-        [200 "The message, with its body."] [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
-        "Changes nothing. `explanation` says why it is or is not handed out.";
-    delete_message DELETE "/v1/queues/{queue}/messages/{message_id}" messages Right("manage");
-        [204 "The message is gone, now or before."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
-        "Takes it out, delayed and leased too. Only what is no id at all is not found.";
-    receive_messages POST "/v1/queues/{queue}/leases" messages Right("receive");
-        body [200 "Messages under lease; none when the queue had none."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, IN_FLIGHT_LIMIT]
-        "A message is yours until its lease ends; then it is ready again. At most 8 MiB of bodies \
-        come at once, and always at least one message.";
-    stream_messages GET "/v1/queues/{queue}/stream" messages Right("receive");
-        [200 "Server-sent events, for as long as you listen."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Messages come by themselves: `event: message` with one `ReceivedMessage` as JSON in \
-        `data`, its id in `id`; a comment every 15 seconds; `event: closing` before the node ends \
-        it. Settle by the routes below: at most `max_in_flight` messages are unsettled at a time. \
-        When the connection ends, unsettled messages are released at once and count a failure \
-        each; release them first to hand them back.";
-    ack_message DELETE "/v1/queues/{queue}/leases/{receipt}" messages Right("receive");
-        [204 "The message is settled for good, now or before."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, RECEIPT_INVALID]
-        "After the lease has expired it still counts, unless another has begun.";
-    extend_lease PATCH "/v1/queues/{queue}/leases/{receipt}" messages Right("receive");
-        body [200 "The lease as extended."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, RECEIPT_INVALID]
-        "The receipt stays the same.";
-    release_message POST "/v1/queues/{queue}/leases/{receipt}/releases" messages Right("receive");
-        body [204 "The message is given back, now or before."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, RECEIPT_INVALID] "";
-    settle_messages POST "/v1/queues/{queue}/settlements" messages Right("receive");
-        body [200 "The verdicts, in request order."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Keeps receipts out of the URL.";
-
-    put_topic PUT "/v1/topics/{topic}" topics AnyUser;
-        body etag [200 "It exists and is as you want it.", 201 "It is created."]
-        [NAME_TAKEN, CONFIG_DIFFERS, QUOTA]
-        "If it exists and you own or manage it, only the fields you give must match.";
-    list_topics GET "/v1/topics" topics AnyUser;
-        [200 "A page of the topics that you may see, by name."] []
-        "Without `stats`, unless `include=stats` asks for them.";
-    get_topic GET "/v1/topics/{topic}" topics AnyTopicRight;
-        etag [200 "The topic."] [FORBIDDEN, TOPIC_NOT_FOUND] "";
-    update_topic PATCH "/v1/topics/{topic}" topics TopicRight("manage");
-        body etag [200 "The topic as changed."]
-        [FORBIDDEN, TOPIC_NOT_FOUND, PRECONDITION_FAILED]
-        "Fields that are absent stay. `replicas` cannot change.";
-    delete_topic DELETE "/v1/topics/{topic}" topics TopicOwner;
-        [204 "It is gone, with its subscriptions and what they had not settled."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, NOT_EMPTY, PRECONDITION_FAILED]
-        "What was delivered into queues stays there. `refuse`: only if no message is left.";
-    list_topic_grants GET "/v1/topics/{topic}/grants" topics TopicOwner;
-        [200 "A page of grants."] [NOT_OWNER, TOPIC_NOT_FOUND] "";
-    put_topic_grant PUT "/v1/topics/{topic}/grants/{username}" topics TopicOwner;
-        body [200 "The grant."] [NOT_OWNER, TOPIC_NOT_FOUND, USER_NOT_FOUND, QUOTA]
-        "Replaces what that user was granted before. Without a grant only the owner publishes.";
-    delete_topic_grant DELETE "/v1/topics/{topic}/grants/{username}" topics TopicOwner;
-        [204 "There is no such grant, or none any more."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, USER_NOT_FOUND] "";
-
-    publish_messages POST "/v1/topics/{topic}/messages" topics TopicRight("publish");
-        body [201 "At least one message is stored; each has its result."]
-        [FORBIDDEN, TOPIC_NOT_FOUND, UNROUTABLE, IDEMPOTENCY_MISMATCH, QUOTA]
-        "Each message reaches every subscription that matches, or none. A topic without \
-        subscriptions keeps nothing. A request of which nothing is stored is never a success.";
-
-    put_subscription PUT "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions
-        TopicRight("subscribe");
-        body etag [200 "It exists and is as you want it.", 201 "It is created."]
-        [FORBIDDEN, TOPIC_NOT_FOUND, QUEUE_NOT_FOUND, NAME_TAKEN, CONFIG_DIFFERS, DRAINING, QUOTA]
-        "Whatever is published after the answer reaches it. With `deliver_to` the messages are \
-        moved into that queue, which needs the right `send` there. If it exists and is yours, only \
-        the fields you give must match.";
-    list_subscriptions GET "/v1/topics/{topic}/subscriptions" subscriptions AnyUser;
-        [200 "A page of subscriptions, by name."] [TOPIC_NOT_FOUND]
-        "The topic's owner sees all, others their own. Without `stats`: look at one to see them.";
-    get_subscription GET "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions Subscriber;
-        etag [200 "The subscription."] [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND]
-        "A creator who loses `subscribe`, or `send` on the queue, has it `suspended`: nothing is \
-        delivered, and messages wait until they expire.";
-    update_subscription PATCH "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions
-        Creator;
-        body etag [200 "The subscription as changed."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, PRECONDITION_FAILED]
-        "Fields that are absent stay. `filter`, `start` and `deliver_to` cannot change.";
-    delete_subscription DELETE "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions
-        Subscriber;
-        [204 "It is gone, and what it had not settled is gone for it only."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, PRECONDITION_FAILED] "";
-
-    browse_subscription_messages
-        GET "/v1/topics/{topic}/subscriptions/{subscription}/messages"
-        subscriptions Creator;
-        [200 "A page of messages, in dispatch order."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "As browsing a queue.";
-    purge_subscription DELETE "/v1/topics/{topic}/subscriptions/{subscription}/messages"
-        subscriptions Creator;
-        [200 "How many messages it skipped."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "Skips to now: what was published before is done with for this subscription.";
-    get_subscription_message
-        GET "/v1/topics/{topic}/subscriptions/{subscription}/messages/{message_id}"
-        subscriptions Creator;
-        [200 "The message, with its body."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, MESSAGE_NOT_FOUND]
-        "Changes nothing. `explanation` says why it is or is not handed out.";
-    stream_subscription_messages GET "/v1/topics/{topic}/subscriptions/{subscription}/stream"
-        subscriptions Creator;
-        [200 "Server-sent events, for as long as you listen."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "As streaming from a queue.";
-    receive_subscription_messages POST "/v1/topics/{topic}/subscriptions/{subscription}/leases"
-        subscriptions Creator;
-        body [200 "Messages under lease; none when the subscription had none."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, IN_FLIGHT_LIMIT]
-        "As receiving from a queue.";
-    ack_subscription_message
-        DELETE "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}"
-        subscriptions Creator;
-        [204 "The message is settled for this subscription, now or before."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
-        RECEIPT_INVALID]
-        "After the lease has expired it still counts, unless another has begun.";
-    extend_subscription_lease
-        PATCH "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}"
-        subscriptions Creator;
-        body [200 "The lease as extended."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
-        RECEIPT_INVALID]
-        "The receipt stays the same.";
-    release_subscription_message
-        POST "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}/releases"
-        subscriptions Creator;
-        body [204 "The message is given back, now or before."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
-        RECEIPT_INVALID]
-        "";
-    settle_subscription_messages
-        POST "/v1/topics/{topic}/subscriptions/{subscription}/settlements"
-        subscriptions Creator;
-        body [200 "The verdicts, in request order."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
-        "Keeps receipts out of the URL.";
-
-    get_cluster GET "/v1/cluster" operations AnyUser; [200 "The cluster."] []
-        "A view, not a verdict: each node tells what it sees itself. A node that is cut off from a \
-        majority refuses, like every request that needs a login; `/readyz` says why.";
-    get_layout GET "/v1/cluster/layout" operations Admin; [200 "The layout."] [FORBIDDEN]
-        "The members that keep copies and vote, and the change under way.";
-    change_layout POST "/v1/cluster/layout/changes" operations Admin;
-        body [200 "What would happen.", 202 "The change is decided, and goes on by itself."]
-        [FORBIDDEN, LAYOUT_CHANGED, WOULD_LOSE_DATA]
-        "A node that comes is started with an empty data folder; `GET /v1/cluster` tells its id. Put it \
-        in the place of a member that is lost (`replace`), or beside the others (`join`). A member that \
-        is to go hands over what it has first (`drain`). While one is away the others can keep all copies \
-        (`rest`). Whoever is to keep more than before copies it by \
-        itself, while everything goes on; `GET /v1/cluster/layout` tells how far that is. A majority of \
-        the members has to be there. An order that is given during a change becomes part of \
-        that change: members that are lost together leave together. If it has to wait it is refused. An order \
-        given twice changes nothing; the opposite order cancels it.";
-    list_workers GET "/v1/cluster/workers" operations Admin; [200 "The node's workers."] [FORBIDDEN]
-        "Of the node that answers alone: ask each. Repair with a node that is away is `failing` as long \
-        as something is to be compared with it.";
-    get_liveness GET "/livez" operations Nobody; [200 "It runs."] [TOO_LARGE] "";
-    get_readiness GET "/readyz" operations Nobody;
-        [200 "It takes requests."] [TOO_LARGE, STARTING, NOT_READY, NOT_A_MEMBER] "";
-    get_metrics GET "/metrics" operations Nobody; [200 "The numbers."]
-        [UNAUTHENTICATED, TOO_LARGE, RATE_LIMITED, NOT_ENOUGH_REPLICAS]
-        "Unless the setting `http.metrics` says otherwise, only a client on the node's own machine is \
-        answered without credentials. An administrator also gets the quotas of users, and their use.";
-}
 
 /// The row of an operation id.
 #[must_use]

@@ -1,4 +1,4 @@
-//! Browsing messages without changing them, and manual interventions: delete one, purge, redrive.
+//! Browsing messages without changing them, and manual interventions: delete one, purge.
 
 use super::Messaging;
 use super::sources::{Reading, Source};
@@ -54,15 +54,6 @@ pub struct BrowsedMessage {
     /// The memory of the messages that were read together, if they are large. To be held until this one is
     /// encoded.
     pub memory: Option<Arc<Reservation>>,
-}
-
-/// What a redrive did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Redriven {
-    /// Messages that are ready again.
-    pub moved: i64,
-    /// Dead letters that are left.
-    pub remaining: i64,
 }
 
 impl Messaging {
@@ -123,7 +114,7 @@ impl Messaging {
 
     /// A reader, and the message that an id names. An id of another stream may belong to a newer creation
     /// of the source, so the homes are asked for the present one [R41].
-    async fn reading_with(
+    pub(super) async fn reading_with(
         &self,
         by: &Caller,
         source: Source<'_>,
@@ -174,6 +165,10 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn purge(&self, by: &Caller, source: Source<'_>) -> BrokerResult<i64> {
+        // First, so that no message survives the purge under a key that is forgotten [R34].
+        if let Source::Queue(name) = source {
+            self.objects.count_purge(by, name).await?;
+        }
         let reading = self.reading(by, source, Right::Manage).await?;
         let purged = self.operations.purge(&reading.stream, reading.reader).await;
         let count = match purged {
@@ -188,30 +183,6 @@ impl Messaging {
         );
         self.objects.after_settling(reading.stream.generation);
         Ok(whole(count))
-    }
-
-    /// Makes up to `max` dead letters ready again, the oldest first.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
-    pub async fn redrive(
-        &self,
-        by: &Caller,
-        source: Source<'_>,
-        max: i32,
-    ) -> BrokerResult<Redriven> {
-        let reading = self.reading(by, source, Right::Manage).await?;
-        let max = usize::try_from(max).unwrap_or(0).clamp(1, limits::REDRIVE_BATCH_MAX);
-        let redriving = self.operations.redrive(&reading.stream, reading.reader, max);
-        let redriven = self.or_refusal(&reading.address, redriving.await).await?;
-        if redriven.moved == 0 && redriven.remaining > 0 {
-            // No majority confirmed any of them. An error stops clients that repeat the call until none
-            // remains.
-            return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
-        }
-        let detail = format!("messages={}", redriven.moved);
-        by.note("redrive", (reading.address.kind(), &reading.address.to_string()), &detail);
-        Ok(Redriven { moved: whole(redriven.moved), remaining: whole(redriven.remaining) })
     }
 
     /// A message as users see it; `None` if it is settled or expired.
@@ -290,6 +261,7 @@ fn explain(seen: &Seen, is_paused: bool) -> String {
         Standing::Dead | Standing::Failed => {
             let why = match seen.death.map(|death| death.reason) {
                 Some(DeathReason::Poison) => "dead because a consumer called it poison".to_owned(),
+                Some(DeathReason::Expired) => "dead because its time was over".to_owned(),
                 Some(DeathReason::MaxFailures) | None => format!("dead after {failures}"),
             };
             format!("{why}: redrive it, receive it with from=dead, or delete it")

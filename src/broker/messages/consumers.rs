@@ -5,6 +5,8 @@
 //! Messages that it leased in advance and did not hand out go back as if never leased. The caller's rights
 //! and its connection are checked at each delivery [R45].
 //!
+//! While a consumer lives, the leases of its unsettled messages are renewed: see `renewal`.
+//!
 //! A settlement through this node makes room at once. Settlements through other nodes are read from this
 //! node's replica, while there is no room and before a lease counts as over. A node without a replica makes
 //! room when the lease, as last known here, ends; giving such a message back then does nothing, because the
@@ -28,6 +30,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 mod keeping;
+mod renewal;
 mod terms;
 
 pub use terms::{ConsumerTerms, End, Farewell, SourceName, Window};
@@ -75,6 +78,8 @@ struct Shared {
     state: Mutex<State>,
     /// Notified when there may be room.
     room: Notify,
+    /// Notified when a message is handed out, and when the consumer is gone.
+    pushed: Arc<Notify>,
     /// Cancelled when nothing more comes; `State::ended` says why.
     over: CancellationToken,
     _memory: Reservation,
@@ -98,6 +103,8 @@ struct PushedLease {
     lease_ms: u64,
     /// Its end as last known (boottime, ms).
     ends_ms: u64,
+    /// When the message was handed out (boottime, ms).
+    pushed_ms: u64,
 }
 
 struct Ahead {
@@ -142,10 +149,13 @@ impl Messaging {
             window,
             state: Mutex::new(State { credit, ahead, unsettled, ended: None }),
             room: Notify::new(),
+            pushed: Arc::default(),
             over: CancellationToken::new(),
         });
         let watched = Arc::downgrade(&shared);
-        self.coordinator.replica().spawn().task(Box::pin(watch(watched)));
+        let spawn = self.coordinator.replica().spawn();
+        spawn.task(Box::pin(renewal::run(watched.clone(), shared.pushed.clone())));
+        spawn.task(Box::pin(watch(watched)));
         Ok(Consumer(shared))
     }
 
@@ -219,6 +229,12 @@ async fn watch(consumer: Weak<Shared>) {
     }
 }
 
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.pushed.notify_one();
+    }
+}
+
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -287,9 +303,11 @@ impl Shared {
             state.credit = state.credit.saturating_sub(1);
             let key = key_of(&receipt);
             self.messaging.consumers.lock().insert(key, Arc::downgrade(self));
+            let lease_ms = ends_ms - since_ms;
             state
                 .unsettled
-                .insert(key, PushedLease { receipt, lease_ms: ends_ms - since_ms, ends_ms });
+                .insert(key, PushedLease { receipt, lease_ms, ends_ms, pushed_ms: now_ms });
+            self.pushed.notify_one();
             metrics::counter!("tertulia_messages_pushed_total").increment(1);
             return Some(message);
         }

@@ -43,6 +43,7 @@ impl Messaging {
             delay_seconds: 0,
             retention_seconds: value.config.retention_seconds,
             dedup_seconds: value.config.dedup_seconds,
+            purges: 0,
         };
         let stream = self.objects.stream_of(&record, value)?;
         let (fits, verdicts) = self.take_in(by, &intake, messages, key)?;

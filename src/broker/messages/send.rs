@@ -89,6 +89,7 @@ pub(in crate::broker) struct Intake {
     pub(in crate::broker) delay_seconds: i32,
     pub(in crate::broker) retention_seconds: i32,
     pub(in crate::broker) dedup_seconds: i32,
+    pub(in crate::broker) purges: u64,
 }
 
 impl Intake {
@@ -104,6 +105,7 @@ impl Intake {
             delay_seconds: queue.config.delay_seconds,
             retention_seconds: queue.config.retention_seconds,
             dedup_seconds: queue.config.dedup_seconds,
+            purges: queue.purges,
         }
     }
 }
@@ -202,7 +204,9 @@ impl Messaging {
             (None, None) => None,
         };
         Outgoing {
-            named: send_key.map(|key| Dot::keyed(intake.generation, by.user, key)),
+            named: send_key
+                .map(|key| Dot::keyed(intake.generation, by.user, key).after_purges(intake.purges)),
+            only_for: None,
             delay_ms,
             ttl_ms,
             times_given: postcard::to_stdvec(&(given, ttl_ms)).expect("numbers always encode"),

@@ -10,7 +10,6 @@ use crate::message::envelope::Reason;
 use crate::protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use crate::protocol::record::Right;
 use crate::replication::operations::settle::Settled;
-use std::collections::BTreeSet;
 
 /// What to do with one receipt.
 #[derive(Clone, Debug)]
@@ -220,22 +219,17 @@ fn item_of(receipt: &Receipt, action: Action) -> SettleItem {
     receipt.item(action)
 }
 
-/// Checks the size of a batch, and that it has each receipt once: two actions on one message would
-/// contradict each other.
+/// Checks the size of a batch. A receipt may be in it twice: replicas judge the items in their order.
 fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
-    let fault = |message: String, code| {
-        let field = "receipts".to_owned();
-        Err(Refusal::Invalid(vec![Fault { field, message, code }]))
-    };
-    if settlements.is_empty() || settlements.len() > limits::SETTLEMENT_BATCH_MAX {
-        let max = limits::SETTLEMENT_BATCH_MAX;
-        return fault(format!("between 1 and {max} receipts in all lists together"), "size");
+    let max = limits::SETTLEMENT_BATCH_MAX;
+    if (1..=max).contains(&settlements.len()) {
+        return Ok(());
     }
-    let distinct: BTreeSet<&str> = settlements.iter().map(|s| s.receipt.as_str()).collect();
-    if distinct.len() < settlements.len() {
-        return fault("each receipt at most once in a request".to_owned(), "repeated");
-    }
-    Ok(())
+    Err(Refusal::invalid(
+        "receipts",
+        "size",
+        format!("between 1 and {max} receipts in all lists together"),
+    ))
 }
 
 /// Refuses delays that exceed the retention. A fault names `settlements[i]`, which the caller maps to its

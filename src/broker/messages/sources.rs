@@ -1,7 +1,7 @@
 //! The queues and subscriptions that messages are received from, and the settings that apply there.
 
 use super::Messaging;
-use crate::base::ids::SubscriptionId;
+use crate::base::ids::{SubscriptionId, UserId};
 use crate::base::names::{QueueName, TopicName};
 use crate::broker::access::rights::{queue_name, right_name};
 use crate::broker::object::Object as _;
@@ -75,12 +75,16 @@ impl std::fmt::Display for Address {
 pub struct Reading {
     /// Its name.
     pub address: Address,
+    /// The owner of the queue, or the creator of the subscription.
+    pub owner: UserId,
     /// Its stream.
     pub stream: StreamRef,
     /// Which reader of the stream it is.
     pub reader: SubscriptionId,
     /// Lease in seconds of a receive that names none.
     pub lease_seconds: i32,
+    /// For how many seconds the broker renews the lease of a pushed message.
+    pub max_renewal_seconds: i32,
     /// Limit on the messages under lease at once.
     pub in_flight_max: usize,
     /// How long messages are kept, in ms.
@@ -94,6 +98,11 @@ pub struct Reading {
 }
 
 impl Reading {
+    /// Whether it is a queue, and no subscription.
+    pub(super) fn is_queue(&self) -> bool {
+        self.reader == SubscriptionId::QUEUE
+    }
+
     /// Where and why a message died that is dead for this reader.
     pub(in crate::broker) fn died(&self, death: Death, detail: Option<Reason>) -> Died {
         let Death { reason, died_ms } = death;
@@ -182,8 +191,10 @@ impl Messaging {
         Ok(Reading {
             stream: self.objects.stream_of(record, topic)?,
             address: Address::Subscription(crate::broker::objects::name_of(&found.key)),
+            owner: subscription.owner,
             reader: SubscriptionId::of(found.record.generation),
             lease_seconds: config.lease_seconds,
+            max_renewal_seconds: config.max_renewal_seconds,
             in_flight_max: usize::try_from(config.max_in_flight).unwrap_or(1),
             retention_ms: settings::of_subscription(config, &topic.config).retention_ms,
             max_failures: config.max_failures,
@@ -200,8 +211,10 @@ impl Messaging {
         Ok(Reading {
             stream: self.objects.stream_of(&record, queue)?,
             address: Address::Queue(name),
+            owner: queue.owner,
             reader: SubscriptionId::QUEUE,
             lease_seconds: queue.config.lease_seconds,
+            max_renewal_seconds: queue.config.max_renewal_seconds,
             in_flight_max: usize::try_from(queue.config.max_in_flight).unwrap_or(1),
             retention_ms: settings::of_queue(&queue.config).retention_ms,
             max_failures: queue.config.max_failures,

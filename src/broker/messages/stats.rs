@@ -102,7 +102,7 @@ impl Messaging {
         Ok(TopicStats { messages: whole(kept.messages), bytes: whole(kept.bytes), approximate })
     }
 
-    fn shown(&self, counted: Counted, stream: &StreamRef) -> QueueStats {
+    pub(super) fn shown(&self, counted: Counted, stream: &StreamRef) -> QueueStats {
         let Counted { stats, is_estimate } = counted;
         let state = |node| self.operations.copy_state(node, stream.generation);
         let replicas = stream.view.replicas();

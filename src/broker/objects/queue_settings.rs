@@ -38,6 +38,10 @@ pub struct QueueChange {
     pub dead_letter: Option<String>,
     /// Receives find nothing.
     pub paused: Option<bool>,
+    /// Seconds for which the lease of a pushed message is renewed: 0 to 43,200.
+    pub max_renewal_seconds: Option<i32>,
+    /// Messages whose time is over become dead letters.
+    pub dead_letter_expired: Option<bool>,
 }
 
 /// The settings of a queue that was created without any.
@@ -48,7 +52,7 @@ pub const DEFAULTS: QueueConfig = QueueConfig {
     retention_seconds: limits::RETENTION_SECONDS_DEFAULT,
     delay_seconds: 0,
     max_failures: limits::FAILURES_DEFAULT,
-    backoff_min_seconds: 0,
+    backoff_min_seconds: limits::BACKOFF_MIN_SECONDS_DEFAULT,
     backoff_max_seconds: limits::BACKOFF_SECONDS_DEFAULT,
     dedup_seconds: limits::DEDUP_SECONDS_DEFAULT,
     max_in_flight: limits::IN_FLIGHT_DEFAULT,
@@ -56,11 +60,13 @@ pub const DEFAULTS: QueueConfig = QueueConfig {
     ordering: Ordering::BestEffort,
     dead_letter: None,
     paused: false,
+    max_renewal_seconds: limits::RENEWAL_SECONDS_DEFAULT,
+    dead_letter_expired: false,
 };
 
 impl QueueChange {
     /// The settings that are numbers.
-    fn numbers(&self) -> [Setting<QueueConfig>; 11] {
+    fn numbers(&self) -> [Setting<QueueConfig>; 12] {
         numbers![
             self,
             lease_seconds: 1 => limits::LEASE_SECONDS_MAX,
@@ -74,6 +80,7 @@ impl QueueChange {
             dedup_seconds: 0 => limits::DEDUP_SECONDS_MAX,
             max_in_flight: 1 => limits::IN_FLIGHT_MAX,
             max_bytes: 0 => limits::STREAM_BYTES_MAX,
+            max_renewal_seconds: 0 => limits::LEASE_SECONDS_MAX,
         ]
     }
 
@@ -149,6 +156,8 @@ impl QueueChange {
                 Some(name) => Some(name.to_owned()),
             },
             paused: self.paused.unwrap_or(config.paused),
+            max_renewal_seconds: self.max_renewal_seconds.unwrap_or(config.max_renewal_seconds),
+            dead_letter_expired: self.dead_letter_expired.unwrap_or(config.dead_letter_expired),
         }
     }
 
@@ -157,9 +166,11 @@ impl QueueChange {
         let numbers = settings::differences(&self.numbers(), config);
         let ordering = self.ordering.map(|wanted| ordering_word(wanted).to_owned());
         let paused = self.paused.map(|wanted| wanted.to_string());
+        let expired = self.dead_letter_expired.map(|wanted| wanted.to_string());
         let others = [
             ("ordering", ordering, ordering_word(config.ordering).to_owned()),
             ("paused", paused, config.paused.to_string()),
+            ("dead_letter_expired", expired, config.dead_letter_expired.to_string()),
             (
                 "dead_letter",
                 self.dead_letter.clone(),

@@ -11,7 +11,9 @@ use crate::broker::access::rights::{queue_name, require_scope};
 use crate::broker::records::Step;
 use crate::broker::{BrokerResult, Caller, Entry, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
-use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, Right, State, Value};
+use crate::protocol::record::{
+    Ending, Kind, Queue, QueueConfig, Record, RecordKey, Right, State, Value,
+};
 use crate::replication::replica::stream_cell::Side;
 use crate::security::DataKey;
 use std::collections::BTreeMap;
@@ -113,6 +115,19 @@ impl Objects {
         entry(&key, record)
     }
 
+    /// Frees all keys of a queue for its purge, and waits until no node names messages as before [R34].
+    pub(in crate::broker) async fn count_purge(&self, by: &Caller, name: &str) -> BrokerResult<()> {
+        let key = queue_key(&queue_name(name)?);
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, queue) = live::<Queue>(latest)?;
+            self.access.require(by, queue, Right::Manage)?;
+            let value = Value::Queue(Queue { purges: queue.purges + 1, ..queue.clone() });
+            Ok(Step::Write(Draft { generation: latest.generation, state: State::Live, value }))
+        };
+        self.records.alter(&key, rule).await?;
+        self.records.await_known(&key).await
+    }
+
     /// Checks that a queue may take the dead letters of `of`: both have one owner, and its own dead letters
     /// do not lead back to `of`.
     fn check_dead_letter_queue(
@@ -132,7 +147,7 @@ impl Objects {
             let record = QueueName::parse(&name).ok().and_then(|name| self.catalog.queue(&name));
             let queue = record.as_ref().and_then(|record| record.queue());
             if hop == 0 && queue.is_none_or(|queue| queue.owner != owner) {
-                return refuse("it must name a queue of the same owner");
+                return refuse("it must name a queue of the same owner: create that queue first");
             }
             next = queue.and_then(|queue| queue.config.dead_letter.clone());
         }
@@ -168,7 +183,8 @@ impl Objects {
             return Err(Refusal::Quota { what: "queues", limit: QUEUES_PER_USER_MAX });
         }
         self.access.allow_another_queue(by.user)?;
-        let config = given.over(DEFAULTS);
+        let backoff_min_seconds = super::settings::first_backoff(given.backoff_max_seconds);
+        let config = given.over(QueueConfig { backoff_min_seconds, ..DEFAULTS });
         given.check_result(&config)?;
         let rng = &*self.rng;
         let generation = match before {
@@ -184,6 +200,7 @@ impl Objects {
             grants: BTreeMap::new(),
             created_ms: now_ms,
             updated_ms: now_ms,
+            purges: 0,
         };
         Ok(Draft { generation, state: State::Live, value: Value::Queue(queue) })
     }

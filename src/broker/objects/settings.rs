@@ -1,5 +1,6 @@
 //! Numbers among the settings of an object: their bounds, and how they differ from what is wanted.
 
+use crate::base::limits::BACKOFF_MIN_SECONDS_DEFAULT;
 use crate::broker::{BrokerResult, Difference, Fault, Refusal};
 
 /// One numeric setting of a `C`: the value that a request gives, its bounds, and how to read the present
@@ -60,4 +61,9 @@ pub(in crate::broker) fn differences<C>(settings: &[Setting<C>], config: &C) -> 
         })
     });
     differing.collect()
+}
+
+/// The first pause of a new queue or subscription whose request names none: never above the longest one given.
+pub(in crate::broker) fn first_backoff(longest: Option<i32>) -> i32 {
+    BACKOFF_MIN_SECONDS_DEFAULT.min(longest.unwrap_or(i32::MAX))
 }

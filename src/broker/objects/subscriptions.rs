@@ -10,7 +10,7 @@ use super::settings;
 use super::{Object, live, name_of, named_queue};
 use crate::base::ids::{Generation, SubscriptionId, UserId};
 use crate::base::limits::{
-    BACKOFF_SECONDS_DEFAULT, FAILURES_DEFAULT, IN_FLIGHT_DEFAULT, LEASE_SECONDS_DEFAULT,
+    self, BACKOFF_SECONDS_DEFAULT, FAILURES_DEFAULT, IN_FLIGHT_DEFAULT, LEASE_SECONDS_DEFAULT,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
 };
 use crate::base::names::{QueueName, SubscriptionName};
@@ -39,11 +39,12 @@ pub use change::SubscriptionChange;
 pub const DEFAULTS: SubscriptionConfig = SubscriptionConfig {
     lease_seconds: LEASE_SECONDS_DEFAULT,
     max_failures: FAILURES_DEFAULT,
-    backoff_min_seconds: 0,
+    backoff_min_seconds: limits::BACKOFF_MIN_SECONDS_DEFAULT,
     backoff_max_seconds: BACKOFF_SECONDS_DEFAULT,
     max_in_flight: IN_FLIGHT_DEFAULT,
     dead_letter: None,
     paused: false,
+    max_renewal_seconds: limits::RENEWAL_SECONDS_DEFAULT,
 };
 
 /// A live subscription, its key, and the topic that it reads.
@@ -334,7 +335,8 @@ impl Objects {
             Some(name) => Some(self.target(by, name)?),
             None => None,
         };
-        let config = given.over(&DEFAULTS)?;
+        let backoff_min_seconds = super::settings::first_backoff(given.backoff_max_seconds);
+        let config = given.over(&SubscriptionConfig { backoff_min_seconds, ..DEFAULTS })?;
         self.require_dead_letter(by, by.user, config.dead_letter.as_deref())?;
         let count = self.catalog.count_subscriptions_of(topic_record.generation);
         if count >= SUBSCRIPTIONS_PER_TOPIC_MAX {

@@ -12,9 +12,10 @@ use crate::broker::access::rights::require_scope;
 use crate::broker::records::Step;
 use crate::broker::{BrokerResult, Caller, Entry, Messages, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
-use crate::protocol::record::{Ending, Record, Right, State, Topic, TopicConfig, Value};
+use crate::protocol::record::{
+    Ending, Grant, Grantee, Record, Right, State, Topic, TopicConfig, Value,
+};
 use crate::security::DataKey;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Settings of a topic that were given; what is absent is not asked for.
@@ -54,11 +55,26 @@ impl Objects {
         name: &str,
         given: TopicChange,
     ) -> BrokerResult<(bool, Entry<Topic>)> {
+        self.put_open_topic(by, name, given, &[]).await
+    }
+
+    /// [`Self::put_topic`]; a topic that is created grants these rights to every user from its beginning.
+    ///
+    /// # Errors
+    /// As [`Self::put_topic`]; `OutOfScope` also for a right that the caller's API key lacks.
+    pub async fn put_open_topic(
+        &self,
+        by: &Caller,
+        name: &str,
+        given: TopicChange,
+        open: &[Right],
+    ) -> BrokerResult<(bool, Entry<Topic>)> {
+        open.iter().try_for_each(|right| require_scope(by, *right))?;
         let key = Topic::key(name)?;
         require_scope(by, Right::Manage)?;
         given.check()?;
         let compare = |topic: &Topic| Ok(settings::differences(&given.settings(), &topic.config));
-        self.put_object(by, &key, &[], compare, |_| self.new_topic(by, &given)).await
+        self.put_object(by, &key, &[], compare, |_| self.new_topic(by, &given, open)).await
     }
 
     /// A topic, for callers with any right on it.
@@ -146,19 +162,25 @@ impl Objects {
         all.iter().filter(|(_, record)| record.state == State::Live).count()
     }
 
-    fn new_topic(&self, by: &Caller, given: &TopicChange) -> BrokerResult<Draft> {
+    fn new_topic(&self, by: &Caller, given: &TopicChange, open: &[Right]) -> BrokerResult<Draft> {
         if self.catalog.count_topics_of(by.user) >= TOPICS_PER_USER_MAX {
             return Err(Refusal::Quota { what: "topics", limit: TOPICS_PER_USER_MAX });
         }
         self.access.allow_another_queue(by.user)?;
         let rng = &*self.rng;
         let (generation, now_ms) = (Generation::random(rng), self.clock.wall_ms());
+        let everyone = (!open.is_empty()).then(|| Grant {
+            rights: open.iter().copied().collect(),
+            granted_by: by.name.to_string(),
+            granted_ms: now_ms,
+            grantee_name: "*".to_owned(),
+        });
         let topic = Topic {
             owner: by.user,
             config: given.over(&DEFAULTS),
             ending: Ending::No,
             data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
-            grants: BTreeMap::new(),
+            grants: everyone.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
             created_ms: now_ms,
             updated_ms: now_ms,
         };

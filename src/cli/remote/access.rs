@@ -114,6 +114,16 @@ impl AccessFlags {
         let said = self.said()?;
         let profile =
             if said.endpoints.is_empty() { Profile::read(&self.profile()?)? } else { None };
+        // A broker that was started anew in this folder has a new certificate. A folder never vouches for
+        // another machine.
+        let is_on_this_machine = |it: &Profile| it.endpoints.iter().all(Endpoint::is_loopback);
+        let local = local_ca()?;
+        let is_outdated =
+            |it: &&Profile| is_on_this_machine(it) && local.is_some() && local != it.ca;
+        if let (Some(old), None) = (profile.as_ref().filter(is_outdated), &said.ca) {
+            let (endpoints, username) = (old.endpoints.clone(), Some(old.username.clone()));
+            return Ok(Access { endpoints, ca: local, username, token: None });
+        }
         Ok(Access { token: None, ..choose(said, profile)? })
     }
 }

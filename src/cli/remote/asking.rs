@@ -3,6 +3,7 @@
 use super::super::serve::print;
 use super::super::{Ends, FAILURE};
 use super::access::{Access, Output, system_ca};
+use super::names;
 use crate::base::rng::{Rng, SystemRng};
 use crate::base::seams::{SystemNet, SystemSpawn};
 use crate::client::{
@@ -28,6 +29,8 @@ pub(super) struct Broker {
     endpoints: usize,
     username: Option<String>,
     has_token: bool,
+    /// The path of the last request.
+    last_path: String,
     pub output: Output,
 }
 
@@ -64,6 +67,19 @@ impl Failed {
             Last::Refused(answer) => {
                 Problem::of(answer).errors.iter().any(|fault| fault.code == "no-dedup")
             }
+        }
+    }
+
+    /// The request was refused for what one of its messages is, and would be again.
+    pub fn is_about_a_message(&self) -> bool {
+        matches!(&self.last, Last::Refused(answer) if matches!(answer.status, 413 | 422))
+    }
+
+    /// What the broker said, without the place in the request.
+    pub fn detail(&self) -> String {
+        match &self.last {
+            Last::Away(_) => self.to_string(),
+            Last::Refused(answer) => Problem::of(answer).detail.replace("messages[0].", ""),
         }
     }
 
@@ -114,7 +130,7 @@ fn tell_away(f: &mut fmt::Formatter<'_>, all: &[(Endpoint, Failure)]) -> fmt::Re
         return write!(
             f,
             "\n  give the broker's ca.pem with --ca; a broker that was made anew has a new one: log \
-             out, and in again"
+             in again"
         );
     }
     write!(f, "\n  is the broker up? --endpoint says where it is")
@@ -152,7 +168,14 @@ impl Broker {
             Client::new(Arc::new(SystemNet), Arc::new(SystemSpawn), endpoints, ca.as_bytes())?;
         let has_token = token.is_some();
         let connection = Arc::new(client).connection(0);
-        let mut broker = Self { connection, endpoints: count, username, has_token, output };
+        let mut broker = Self {
+            connection,
+            endpoints: count,
+            username,
+            has_token,
+            output,
+            last_path: String::new(),
+        };
         if let Some(token) = token {
             broker.authorize(&token)?;
         }
@@ -185,6 +208,7 @@ impl Broker {
         let uploading = Duration::from_secs((call.body.len() / BYTES_PER_SECOND) as u64);
         let time = REQUEST_TIME + uploading + wait;
         let (mut round, mut is_unknown) = (1, false);
+        call.path.clone_into(&mut self.last_path);
         loop {
             let (mut away, mut later, mut rest) = (Vec::new(), None, Duration::ZERO);
             for _ in 0..self.endpoints {
@@ -237,13 +261,20 @@ impl Broker {
     ) -> Result<(u16, Value), Ends> {
         let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
         let call = Call::new(method, path, body);
-        let answer = self.ask(&call, repeatable, Duration::ZERO).await;
-        let answer = answer.map_err(|failed| self.explain(failed))?;
-        Ok((answer.status, serde_json::from_slice(&answer.body).unwrap_or_default()))
+        match self.ask(&call, repeatable, Duration::ZERO).await {
+            Ok(answer) => {
+                Ok((answer.status, serde_json::from_slice(&answer.body).unwrap_or_default()))
+            }
+            Err(failed) => Err(self.explain(failed).await),
+        }
     }
 
-    /// The end that a failure is, with what to do about a missing or ended login.
-    pub(super) fn explain(&self, failed: Failed) -> Ends {
+    /// The end that a failure is, with what to do about a missing or ended login, or a misspelt name.
+    pub(super) async fn explain(&mut self, failed: Failed) -> Ends {
+        let path = self.last_path.clone();
+        if let Some(hint) = names::hint(self, &failed.code(), &path).await {
+            return anyhow!("{failed}\n  {hint}").into();
+        }
         if failed.code() != "unauthenticated" {
             return failed.into();
         }

@@ -1,10 +1,9 @@
-//! `tertulia browse`, `purge` and `redrive`: what an operator looks at and mends.
+//! `tertulia browse`, `purge` and `reschedule`: what an operator looks at and mends.
 
-use super::order::Order;
+use super::order::{Order, Sure};
 use super::receiving::described;
 use super::table::{Column, plain, table};
-use super::words::{Source, id, name};
-use crate::base::limits;
+use super::words::{Source, id, name, seconds};
 use clap::{Args, ValueEnum};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -99,6 +98,8 @@ pub(super) struct PurgeFlags {
     /// A queue, or a subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
+    #[command(flatten)]
+    sure: Sure,
 }
 
 impl PurgeFlags {
@@ -107,31 +108,29 @@ impl PurgeFlags {
             let about = if purged["approximate"] == true { "about " } else { "" };
             format!("deleted {about}{} messages\n", purged["purged_count"])
         })
+        .asking(self.sure, format!("Delete all messages of {}?", self.source))
     }
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Example:\n  tertulia browse orders --state dead && tertulia redrive orders"
-)]
-pub(super) struct RedriveFlags {
+#[command(after_help = "Example:\n  tertulia reschedule orders 01JEXAMPLE --delay 0s")]
+pub(super) struct RescheduleFlags {
     #[arg(value_parser = name)]
     queue: String,
-    /// Messages at most, the oldest first
-    #[arg(long, value_name = "N", default_value_t = limits::REDRIVE_BATCH_MAX)]
-    max: usize,
+    /// A delayed message, by its id
+    #[arg(value_parser = id)]
+    id: String,
+    /// It is due so long from now
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    delay: i32,
 }
 
-impl RedriveFlags {
+impl RescheduleFlags {
     pub(super) fn order(self) -> Order {
-        let path = format!("/v1/queues/{}/redrives", self.queue);
-        let show = |_, redriven: &Value| {
-            let (moved, left) = (&redriven["moved_count"], &redriven["remaining_count"]);
-            format!("{moved} dead messages are ready again, {left} are left\n")
+        let path = format!("/v1/queues/{}/messages/{}", self.queue, self.id);
+        let show = |_, moved: &Value| {
+            format!("it is due at {}, as {}\n", plain(&moved["ready_at"]), plain(&moved["id"]))
         };
-        // What is ready again is not dead any more: a second time it is left alone.
-        Order::new(Method::POST, path, show)
-            .with(json!({ "max_messages": self.max }))
-            .repeatable(true)
+        Order::new(Method::PATCH, path, show).with(json!({ "delay_seconds": self.delay }))
     }
 }

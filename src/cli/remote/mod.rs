@@ -10,12 +10,17 @@ mod asking;
 mod cluster;
 mod grants;
 mod keys;
+mod lines;
 mod login;
 mod looking;
+pub(super) mod names;
 mod order;
+mod output;
 mod profile;
+mod progress;
 mod queues;
 mod receiving;
+mod redriving;
 mod sending;
 mod settings;
 mod settling;
@@ -84,8 +89,13 @@ pub(super) enum RemoteVerb {
     Extend(Asks<settling::ExtendFlags>),
     /// Look at messages without taking them
     Browse(Asks<looking::BrowseFlags>),
-    /// Have dead messages received again
-    Redrive(Asks<looking::RedriveFlags>),
+    /// Bring dead messages back to where they died
+    Redrive(Asks<redriving::RedriveFlags>),
+    /// Give a delayed message another time
+    Reschedule(Asks<looking::RescheduleFlags>),
+    /// Print the names that may come next on a command line, for the completions of shells
+    #[command(hide = true)]
+    Names(Asks<names::NamesFlags>),
     /// Delete all messages of a queue or a subscription
     Purge(Asks<looking::PurgeFlags>),
     /// Create, show, change, share and delete topics
@@ -154,7 +164,13 @@ async fn carry_out(verb: RemoteVerb) -> Result<(), Ends> {
         RemoteVerb::Subscription(asks) => (asks.what.order(), asks.access),
         RemoteVerb::Key(asks) => (asks.what.order()?, asks.access),
         RemoteVerb::Browse(asks) => (asks.what.order(), asks.access),
-        RemoteVerb::Redrive(asks) => (asks.what.order(), asks.access),
+        RemoteVerb::Redrive(asks) => {
+            return redriving::redrive(&mut broker(&asks.access)?, asks.what).await;
+        }
+        RemoteVerb::Names(asks) => {
+            return names::complete(&mut broker(&asks.access)?, asks.what).await;
+        }
+        RemoteVerb::Reschedule(asks) => (asks.what.order(), asks.access),
         RemoteVerb::Purge(asks) => (asks.what.order(), asks.access),
     };
     order.carry_out(&mut broker(&access)?).await.map(drop)

@@ -5,6 +5,7 @@ use super::asking::Broker;
 use super::table::{Column, record, table};
 use hyper::Method;
 use serde_json::{Value, json};
+use std::io::IsTerminal as _;
 
 /// Items that are asked for at once, counted as they are; all pages are fetched.
 const PAGE: usize = 100;
@@ -19,6 +20,31 @@ pub(super) struct Order {
     repeatable: bool,
     is_list: bool,
     show: Show,
+    /// What a person at a terminal has to agree to first.
+    question: Option<String>,
+}
+
+/// The flag of verbs that destroy messages.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Sure {
+    /// Do not ask; without a terminal nobody is asked anyway
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Asks the person at the terminal, if there is one, and fails unless the answer is yes.
+fn confirm(question: &str) -> anyhow::Result<()> {
+    if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+        return Ok(());
+    }
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    anyhow::ensure!(
+        matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"),
+        "nothing was deleted"
+    );
+    Ok(())
 }
 
 impl Order {
@@ -31,7 +57,15 @@ impl Order {
         // A PUT comes to the same when it is made twice. What was deleted may have been made anew meanwhile:
         // a second DELETE would take that.
         let repeatable = !matches!(method, Method::POST | Method::DELETE);
-        Self { method, path, body: None, repeatable, is_list: false, show: Box::new(show) }
+        Self {
+            method,
+            path,
+            body: None,
+            repeatable,
+            is_list: false,
+            show: Box::new(show),
+            question: None,
+        }
     }
 
     /// A request that is told by these words once it is done.
@@ -78,9 +112,15 @@ impl Order {
         Self { repeatable, ..self }
     }
 
+    /// Has a person at a terminal agree first, unless the flag says so already.
+    pub(super) fn asking(self, sure: Sure, question: String) -> Self {
+        Self { question: (!sure.yes).then_some(question), ..self }
+    }
+
     /// Asks, and prints the answer; returns it.
     pub(super) async fn carry_out(self, broker: &mut Broker) -> Result<Value, Ends> {
-        let Self { method, path, body, repeatable, is_list, show } = self;
+        let Self { method, path, body, repeatable, is_list, show, question } = self;
+        question.as_deref().map_or(Ok(()), confirm)?;
         let ask = broker.ask_json(method, &path, body.as_ref(), repeatable);
         let (status, mut answer) = ask.await?;
         if is_list {

@@ -1,7 +1,7 @@
 //! `tertulia queue`.
 
 use super::grants::GrantVerb;
-use super::order::Order;
+use super::order::{Order, Sure};
 use super::settings::{Delivery, Keeping, Listed};
 use super::table::Column;
 use super::words::{body, name, seconds};
@@ -50,6 +50,9 @@ pub(super) struct QueueSettings {
     /// How long a message waits before it may be received [default: 0s]
     #[arg(long = "delay", value_name = "TIME", value_parser = seconds)]
     delay_seconds: Option<i32>,
+    /// Messages whose time is over become dead letters; --dead-letter-expired=false drops them
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    dead_letter_expired: Option<bool>,
     #[command(flatten)]
     #[serde(flatten)]
     keeping: Keeping,
@@ -111,6 +114,8 @@ pub(super) enum QueueVerb {
         /// What becomes of its messages
         #[arg(long, value_enum, default_value = "discard")]
         messages: Messages,
+        #[command(flatten)]
+        sure: Sure,
     },
     #[command(flatten)]
     Grants(GrantVerb),
@@ -129,14 +134,20 @@ impl QueueVerb {
                 let words = format!("the queue {name} is changed");
                 Order::done(Method::PATCH, at(&name), words).with(body(&settings))
             }
-            Self::Delete { name, messages } => {
+            Self::Delete { name, messages, sure } => {
                 let (mode, words) = match messages {
                     Messages::Discard => ("discard", "is deleted"),
                     Messages::Drain => ("drain", "is deleted when its last message is settled"),
                     Messages::Refuse => ("refuse", "was empty and is deleted"),
                 };
                 let path = format!("{}?messages={mode}", at(&name));
-                Order::done(Method::DELETE, path, format!("the queue {name} {words}"))
+                let order = Order::done(Method::DELETE, path, format!("the queue {name} {words}"));
+                match messages {
+                    Messages::Discard => {
+                        order.asking(sure, format!("Delete the queue {name} with its messages?"))
+                    }
+                    Messages::Drain | Messages::Refuse => order,
+                }
             }
             Self::Grants(verb) => verb.order("queues"),
         }

@@ -4,12 +4,12 @@ use super::super::serve::{asked, print};
 use super::super::{Ends, FAILURE, NOTHING};
 use super::access::Output;
 use super::asking::{Broker, Failed};
+use super::output::{show, show_aside, unread};
 use super::sending::fresh_key;
 use super::settling::{complaint, each, verdicts};
 use super::table::{harmless, record};
 use super::words::{Source, seconds};
 use crate::base::limits;
-use crate::base::seams::{Spawn as _, SystemSpawn};
 use crate::client::Call;
 use anyhow::anyhow;
 use base64::Engine as _;
@@ -17,11 +17,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -35,8 +33,6 @@ const FOLLOW_MAX: i32 = 10;
 const AWAY_PAUSE: Duration = Duration::from_secs(2);
 /// How long a reader may take for what is being printed when `--follow` is told to end.
 const LAST_WORDS_TIME: Duration = Duration::from_secs(1);
-/// How often `--follow` looks whether somebody still reads.
-const READER_PERIOD: Duration = Duration::from_millis(500);
 
 const FIELDS: &[&str] = &[
     "id",
@@ -78,7 +74,7 @@ pub(super) struct ReceiveFlags {
     /// acknowledged it; with `-o json` each message is a line
     #[arg(long, short)]
     follow: bool,
-    /// Acknowledge messages once they are printed
+    /// Acknowledge messages once they are printed; into a pipe, once its reader has taken them
     #[arg(long)]
     ack: bool,
     /// Print bodies alone, as they were sent; with --max or --follow a line feed after each
@@ -101,15 +97,16 @@ pub(super) async fn receive(broker: &mut Broker, flags: ReceiveFlags) -> Result<
     if let Some(lease) = flags.lease {
         wish["lease_seconds"] = json!(lease);
     }
-    let answer = lease(broker, &flags, wish).await.map_err(|failed| broker.explain(failed))?;
-    let messages = answer["messages"].as_array().map_or(&[][..], Vec::as_slice);
-    let shown = match broker.output {
-        Output::Json if !flags.body => format!("{answer}\n").into_bytes(),
-        _ => flags.text(messages),
+    let answer = match lease(broker, &flags, wish).await {
+        Ok(answer) => answer,
+        Err(failed) => return Err(broker.explain(failed).await),
     };
-    if let Some(error) = hand_over(broker, &flags, &shown, &receipts(messages)).await? {
-        return Err(error.into());
-    }
+    let messages = answer["messages"].as_array().map_or(&[][..], Vec::as_slice);
+    let parts = match broker.output {
+        Output::Json if !flags.body => vec![(format!("{answer}\n").into_bytes(), messages.len())],
+        _ => messages.iter().map(|message| (flags.text(message), 1)).collect(),
+    };
+    hand_over(broker, &flags, &parts, &receipts(messages)).await?;
     if messages.is_empty() {
         return Err(Ends::with(NOTHING, anyhow!("{} has no message for you", flags.source)));
     }
@@ -141,22 +138,27 @@ fn receipts(messages: &[Value]) -> Vec<String> {
     messages.iter().filter_map(receipt).collect()
 }
 
-/// Prints messages, and acknowledges them if that is wanted; returns why not all are. What could not
-/// be printed is given back: nobody has seen it.
+/// Prints texts, each of so many messages, and acknowledges those if that is wanted. Messages that nobody has
+/// read are given back.
 async fn hand_over(
     broker: &mut Broker,
     flags: &ReceiveFlags,
-    shown: &[u8],
+    parts: &[(Vec<u8>, usize)],
     receipts: &[String],
-) -> Result<Option<anyhow::Error>, Ends> {
-    if let Err(ends) = print(shown) {
-        give_back(broker, &flags.source, receipts).await?;
-        return Err(ends);
+) -> Result<(), Ends> {
+    let mut count = 0;
+    let shown = parts.iter().try_for_each(|(text, messages)| {
+        if flags.ack { show(text) } else { print(text) }.map(|()| count += messages)
+    });
+    let (read, unread) = receipts.split_at(count.min(receipts.len()));
+    give_back(broker, &flags.source, unread).await?;
+    if flags.ack
+        && !read.is_empty()
+        && let Some(error) = acknowledge(broker, &flags.source, read).await
+    {
+        return Err(error.into());
     }
-    if !flags.ack || receipts.is_empty() {
-        return Ok(None);
-    }
-    Ok(acknowledge(broker, &flags.source, receipts).await)
+    shown
 }
 
 /// Acknowledges what was printed; returns why not all of it is.
@@ -206,22 +208,6 @@ async fn follow(broker: &mut Broker, flags: &ReceiveFlags) -> Result<(), Ends> {
                 }
                 stop.cancel();
             }
-        }
-    }
-}
-
-/// Returns when nobody can read any more what is printed: `head` has seen enough, say. A file has no
-/// other end that could be closed.
-async fn unread() {
-    let stdout = std::io::stdout();
-    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-    let mut looks = tokio::time::interval(READER_PERIOD);
-    loop {
-        looks.tick().await;
-        let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
-        let is_watched = poll(&mut watched, Some(&at_once)).is_ok();
-        if is_watched && watched[0].revents().contains(PollFlags::ERR) {
-            return;
         }
     }
 }
@@ -291,7 +277,7 @@ impl OpenLeases {
                         () = tokio::time::sleep(AWAY_PAUSE) => {}
                     }
                 }
-                Err(failed) => return Err(broker.explain(failed)),
+                Err(failed) => return Err(broker.explain(failed).await),
             }
         }
     }
@@ -308,15 +294,14 @@ impl OpenLeases {
         if messages.is_empty() {
             return Ok(());
         }
-        let shown = match broker.output {
-            Output::Json if !flags.body => {
-                messages.iter().map(|message| format!("{message}\n")).collect::<String>().into()
-            }
-            _ => flags.text(messages),
+        let text = |message: &Value| match broker.output {
+            Output::Json if !flags.body => format!("{message}\n").into_bytes(),
+            _ => flags.text(message),
         };
-        let receipts = receipts(messages);
+        let mut shown = show_aside(messages.iter().map(text).collect());
+        let mut receipts = receipts(messages);
         self.receipts.extend(receipts.iter().cloned());
-        let mut printed = print_aside(shown);
+        let (mut count, mut ended) = (0, Ok(()));
         let told_to_stop = async {
             stop.cancelled().await;
             tokio::time::sleep(LAST_WORDS_TIME).await;
@@ -325,22 +310,24 @@ impl OpenLeases {
         loop {
             tokio::select! {
                 biased;
-                result = &mut printed => {
-                    result.unwrap_or(Ok(()))?;
-                    break;
-                }
-                // Nobody has read them to the end: they are given back.
-                () = &mut told_to_stop => return Ok(()),
+                next = shown.recv() => match next {
+                    Some(Ok(())) => count += 1,
+                    Some(Err(ends)) => ended = Err(ends),
+                    None => break,
+                },
+                // Those that nobody has read to the end are given back.
+                () = &mut told_to_stop => break,
                 () = tokio::time::sleep_until(self.due) => self.extend(broker, flags).await,
             }
         }
-        if flags.ack {
+        receipts.truncate(count);
+        if flags.ack && count > 0 {
             self.receipts.retain(|receipt| !receipts.contains(receipt));
             if let Some(error) = acknowledge(broker, &flags.source, &receipts).await {
                 eprintln!("tertulia: {error:#}");
             }
         }
-        Ok(())
+        ended
     }
 
     /// Extends all leases, and forgets those that are over.
@@ -365,28 +352,15 @@ impl OpenLeases {
     }
 }
 
-/// Prints without holding up anything else: it takes as long as whoever reads it.
-fn print_aside(shown: Vec<u8>) -> oneshot::Receiver<Result<(), Ends>> {
-    let (done, printed) = oneshot::channel();
-    // A thread that nobody waits for at the end.
-    let printing = async move { drop(done.send(print(shown))) };
-    SystemSpawn.dedicated("printer", Box::pin(printing));
-    printed
-}
-
 impl ReceiveFlags {
-    /// Messages for people, or their bodies alone.
-    fn text(&self, messages: &[Value]) -> Vec<u8> {
-        let mut text = Vec::new();
-        for message in messages {
-            if self.body {
-                text.extend(body(message));
-                if self.max.is_some() || self.follow {
-                    text.push(b'\n');
-                }
-                continue;
-            }
-            text.extend(described(message, !self.ack).into_bytes());
+    /// A message for people, or its body alone.
+    fn text(&self, message: &Value) -> Vec<u8> {
+        if !self.body {
+            return described(message, !self.ack).into_bytes();
+        }
+        let mut text = body(message);
+        if self.max.is_some() || self.follow {
+            text.push(b'\n');
         }
         text
     }

@@ -1,8 +1,9 @@
 //! `tertulia send` and `tertulia publish`: a message on its way in, stored once however often it has
 //! to be sent.
 
-use super::super::Ends;
+use super::super::{Ends, USAGE};
 use super::asking::{Broker, Failed};
+use super::lines::LineFormat;
 use super::words::{name, pair, seconds};
 use crate::base::limits;
 use crate::base::rng::{Rng, SystemRng};
@@ -23,11 +24,17 @@ use std::time::Duration;
 #[derive(Debug, Args)]
 pub(super) struct MessageFlags {
     /// The message as text; `-` reads it from standard input, as it is
-    #[arg(required_unless_present = "file")]
+    #[arg(required_unless_present_any = ["file", "lines", "json_lines"])]
     body: Option<String>,
     /// The file that is the message, as it is
     #[arg(long, value_name = "FILE", conflicts_with = "body")]
     file: Option<PathBuf>,
+    /// Each line of standard input or of --file is a message. With --key, the same input may be sent again
+    #[arg(long, conflicts_with = "json_lines")]
+    lines: bool,
+    /// Like --lines, and each line is a message as the API takes it: {"body": "…", "group": "…"}
+    #[arg(long)]
+    json_lines: bool,
     /// Your own words about it; may be repeated
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
@@ -56,6 +63,7 @@ pub(super) struct MessageFlags {
 Examples:
   tertulia send orders 'two coffees'
   echo 'two coffees' | tertulia send orders -
+  tertulia send orders --lines --file orders.txt
   tertulia send orders --file order.json --attribute table=4 --key order-17")]
 pub(super) struct SendFlags {
     #[arg(value_parser = name)]
@@ -113,28 +121,63 @@ async fn store(
     flags: MessageFlags,
     shown: impl FnOnce(&Value) -> String,
 ) -> Result<(), Ends> {
-    let chosen = flags.key.clone();
-    let message = flags.message()?;
-    let body = Bytes::from(json!({ "messages": [message] }).to_string());
+    let fields = flags.fields();
+    let MessageFlags { body, file, key: chosen, lines, json_lines, .. } = flags;
+    if lines || json_lines {
+        if body.is_some_and(|body| body != "-") {
+            return Err(Ends::with(
+                USAGE,
+                anyhow!("lines come from standard input, or from --file"),
+            ));
+        }
+        let format = LineFormat { is_json: json_lines, fields, key: chosen };
+        return super::lines::send(broker, path, file.as_deref(), format).await;
+    }
+    let mut message = body_of(bytes(body, file)?);
+    fields
+        .as_object()
+        .into_iter()
+        .flatten()
+        .for_each(|(field, value)| message[field] = value.clone());
     let key = chosen.clone().unwrap_or_else(fresh_key);
-    let keyed = Call { key: Some(&key), ..Call::new(Method::POST, path, body) };
+    match post(broker, path, &[&message], (&key, chosen.is_some())).await {
+        Ok(answer) => broker.tell(&answer, |answer| shown(&answer["results"][0])),
+        Err(failed) => {
+            let unknown = failed.is_unknown;
+            let mut ends = broker.explain(failed).await;
+            if unknown {
+                let advice = format!("sent again with --key {key} it is stored once, in any case");
+                ends.error = anyhow!("{:#}\n  {advice}", ends.error);
+            }
+            Err(ends)
+        }
+    }
+}
+
+/// Sends messages under a key. One that the user has not chosen is left out where the queue takes none.
+pub(super) async fn post(
+    broker: &mut Broker,
+    path: &str,
+    messages: &[&Value],
+    (key, is_chosen): (&str, bool),
+) -> Result<Value, Failed> {
+    let body = Bytes::from(json!({ "messages": messages }).to_string());
+    let keyed = Call { key: Some(key), ..Call::new(Method::POST, path, body) };
     let mut stored = broker.ask(&keyed, true, Duration::ZERO).await;
-    if chosen.is_none() && stored.as_ref().is_err_and(Failed::wants_no_key) {
+    if !is_chosen && stored.as_ref().is_err_and(Failed::wants_no_key) {
         // So a second try could store it twice.
         let bare = Call { key: None, ..keyed };
         stored = broker.ask(&bare, false, Duration::ZERO).await;
     }
-    let answer = stored.map_err(|failed| {
-        let unknown = failed.is_unknown;
-        let mut ends = broker.explain(failed);
-        if unknown {
-            let advice = format!("sent again with --key {key} it is stored once, in any case");
-            ends.error = anyhow!("{:#}\n  {advice}", ends.error);
-        }
-        ends
-    })?;
-    let answer: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    broker.tell(&answer, |answer| shown(&answer["results"][0]))
+    Ok(serde_json::from_slice(&stored?.body).unwrap_or_default())
+}
+
+/// A message that is this body: as text if it is text.
+pub(super) fn body_of(bytes: Vec<u8>) -> Value {
+    match String::from_utf8(bytes) {
+        Ok(text) => json!({ "body": text }),
+        Err(other) => json!({ "body_base64": STANDARD.encode(other.as_bytes()) }),
+    }
 }
 
 /// A name that nobody else gives to a request.
@@ -143,18 +186,16 @@ pub(super) fn fresh_key() -> String {
 }
 
 impl MessageFlags {
-    fn message(self) -> anyhow::Result<Value> {
-        let mut message = match String::from_utf8(bytes(self.body, self.file)?) {
-            Ok(text) => json!({ "body": text }),
-            Err(other) => json!({ "body_base64": STANDARD.encode(other.as_bytes()) }),
-        };
+    /// The fields of a message beside its body.
+    fn fields(&self) -> Value {
+        let mut message = json!({});
         if !self.attributes.is_empty() {
-            message["attributes"] = json!(BTreeMap::from_iter(self.attributes));
+            message["attributes"] = json!(BTreeMap::from_iter(self.attributes.clone()));
         }
         let words = [
-            ("routing_key", self.routing_key),
-            ("content_type", self.content_type),
-            ("group", self.group),
+            ("routing_key", &self.routing_key),
+            ("content_type", &self.content_type),
+            ("group", &self.group),
         ];
         for (field, text) in words {
             if let Some(text) = text {
@@ -166,7 +207,7 @@ impl MessageFlags {
                 message[field] = json!(seconds);
             }
         }
-        Ok(message)
+        message
     }
 }
 

@@ -55,12 +55,15 @@ pub(super) struct Delivery {
     /// The queue of yours that takes the dead ones; '' has them stay [default: they stay]
     #[arg(long, value_name = "QUEUE")]
     dead_letter: Option<String>,
-    /// The pause after a first failure, twice as long after each next one [default: 0s]
+    /// The pause after a first failure, twice as long after each next one [default: 1s]
     #[arg(long = "backoff-min", value_name = "TIME", value_parser = seconds)]
     backoff_min_seconds: Option<i32>,
     /// The longest such pause [default: 10m]
     #[arg(long = "backoff-max", value_name = "TIME", value_parser = seconds)]
     backoff_max_seconds: Option<i32>,
+    /// For how long the broker renews the leases of messages on a stream [default: 30m]
+    #[arg(long = "max-renewal", value_name = "TIME", value_parser = seconds)]
+    max_renewal_seconds: Option<i32>,
     /// Messages under lease at once [default: 120000]
     #[arg(long, value_name = "N")]
     max_in_flight: Option<i32>,

@@ -1,7 +1,7 @@
 //! `tertulia topic` and `tertulia subscription`.
 
 use super::grants::GrantVerb;
-use super::order::Order;
+use super::order::{Order, Sure};
 use super::settings::{Delivery, Keeping, Listed};
 use super::table::Column;
 use super::words::{body, name, pair};
@@ -80,6 +80,8 @@ pub(super) enum TopicVerb {
     Delete {
         #[arg(value_parser = name)]
         name: String,
+        #[command(flatten)]
+        sure: Sure,
     },
     #[command(flatten)]
     Grants(GrantVerb),
@@ -102,8 +104,9 @@ impl TopicVerb {
                 let words = format!("the topic {name} is changed");
                 Order::done(Method::PATCH, at(&name), words).with(body(&settings))
             }
-            Self::Delete { name } => {
+            Self::Delete { name, sure } => {
                 Order::done(Method::DELETE, at(&name), format!("the topic {name} is deleted"))
+                    .asking(sure, format!("Delete the topic {name} with its subscriptions?"))
             }
             Self::Grants(verb) => verb.order("topics"),
         }
@@ -177,6 +180,8 @@ pub(super) enum SubscriptionVerb {
         topic: String,
         #[arg(value_parser = name)]
         name: String,
+        #[command(flatten)]
+        sure: Sure,
     },
 }
 
@@ -196,9 +201,10 @@ impl SubscriptionVerb {
                 let words = format!("{} is changed", what(&topic, &name));
                 Order::done(Method::PATCH, at(&topic, &name), words).with(body(&settings))
             }
-            Self::Delete { topic, name } => {
+            Self::Delete { topic, name, sure } => {
                 let words = format!("{} is deleted", what(&topic, &name));
                 Order::done(Method::DELETE, at(&topic, &name), words)
+                    .asking(sure, format!("Delete {} with its messages?", what(&topic, &name)))
             }
         }
     }

@@ -64,6 +64,7 @@ fn queue(owner: u8, created_ms: u64) -> Value {
         grants: BTreeMap::new(),
         created_ms,
         updated_ms: created_ms,
+        purges: 0,
     })
 }
 
@@ -95,6 +96,7 @@ fn subscription(topic: u8, owner: u8, queue: Option<u8>, phase: Phase) -> Value 
         max_in_flight: 1,
         dead_letter: None,
         paused: false,
+        max_renewal_seconds: 0,
     };
     let deliver_to = queue.map(|n| Target { name: "orders".into(), generation: generation(n) });
     Value::Subscription(Subscription {

@@ -30,6 +30,8 @@ pub struct KeyedFact {
     pub open: Vec<SubscriptionId>,
     /// How long ago it was stored, in ms.
     pub age_ms: u64,
+    /// How many subscriptions got it.
+    pub matched: usize,
 }
 
 impl Stream {
@@ -137,6 +139,12 @@ impl Stream {
         self.identities.get(id).map(|identity| identity.content_mac)
     }
 
+    /// How many subscriptions got the message that is remembered under a key.
+    #[must_use]
+    pub fn matched(&self, dot: Dot) -> Option<usize> {
+        self.identities.get(dot.key()?).map(|identity| identity.matched)
+    }
+
     /// Up to `max` keyed messages of a bucket after the given one, rising. While messages are in doubt,
     /// settled ones are left out: a message that was lost with a damaged row looks settled, too [R13].
     #[must_use]
@@ -154,6 +162,7 @@ impl Stream {
             original: identity.original.clone(),
             open: self.open_for_whom(Dot::Keyed(id)),
             age_ms: identity.age_ms(now_ms),
+            matched: identity.matched,
         };
         let is_told = |fact: &KeyedFact| !self.is_suspect || !fact.open.is_empty();
         self.identities.bucket(bucket, after).map(fact).filter(is_told).take(max).collect()
@@ -197,7 +206,8 @@ impl Stream {
                     let (content_mac, hlc) = (fact.content_mac, fact.hlc);
                     let received_ms = now_ms.saturating_sub(fact.age_ms);
                     let original = fact.original.clone();
-                    let identity = Identity { content_mac, hlc, received_ms, original };
+                    let identity =
+                        Identity { content_mac, hlc, received_ms, original, matched: fact.matched };
                     self.identities.insert(fact.id, identity.clone());
                     changes.push(Change::PutIdentity(fact.id, identity));
                 }

@@ -224,6 +224,7 @@ mod tests {
             hold,
             death: None,
             redrives: 0,
+            redriven_ms: 0,
         }
     }
 

@@ -158,7 +158,10 @@ impl Stream {
         let (stamp, dot) = item.place;
         let is_holders = matches!(
             item.action,
-            SettleAction::Ack | SettleAction::Extend { .. } | SettleAction::Release { .. }
+            SettleAction::Ack
+                | SettleAction::Extend { .. }
+                | SettleAction::Renew { .. }
+                | SettleAction::Release { .. }
         );
         let Dot::Keyed(key) = dot else { return false };
         let granted = self.was_granted(id, item);

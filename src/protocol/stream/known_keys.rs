@@ -19,16 +19,15 @@ pub struct Identity {
     pub received_ms: u64,
     /// The original, if this is a copy made by a link: see [`super::link_copies`].
     pub original: Option<Arc<Original>>,
+    /// How many subscriptions got the message; 0 in queues.
+    pub matched: usize,
 }
 
 impl Identity {
-    /// Reads a row. Older rows have a flag in place of a copy's original: such a copy is forgotten like any
-    /// keyed message.
+    /// Reads a row.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let read = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
-        let (last, rest) = bytes.split_last()?;
-        read(bytes).or_else(|| (*last == 1).then(|| read(&[rest, &[0]].concat()))?)
+        postcard::from_bytes(bytes).ok()
     }
 
     pub(super) fn age_ms(&self, now_ms: u64) -> u64 {
@@ -168,21 +167,7 @@ mod tests {
         let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
         let original = Original { stream, reader, dot: Dot::Keyed(KeyedId([3; 16])) };
         let original = is_copy.then(|| Arc::new(original));
-        Identity { content_mac: [0; 32], hlc, received_ms, original }
-    }
-
-    #[test]
-    fn rows_from_before_copies_named_their_originals_are_read() {
-        let (plain, copy) = (identity(5, false), identity(5, true));
-        let bytes = postcard::to_stdvec(&plain).expect("it encodes");
-        assert_eq!(bytes.last(), Some(&0));
-        assert_eq!(Identity::from_bytes(&bytes), Some(plain.clone()));
-        let old = [&bytes[..bytes.len() - 1], &[1]].concat();
-        assert_eq!(Identity::from_bytes(&old), Some(plain));
-        let bytes = postcard::to_stdvec(&copy).expect("it encodes");
-        assert_eq!(Identity::from_bytes(&bytes), Some(copy));
-        assert_eq!(Identity::from_bytes(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(Identity::from_bytes(&[]), None);
+        Identity { content_mac: [0; 32], hlc, received_ms, original, matched: 0 }
     }
 
     #[test]

@@ -110,6 +110,7 @@ impl Stream {
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.picked_dead.remove(&place);
             reader.seat(place, payload, self.marks.get(&place.1), now_ms);
+            reader.window.hurry(place);
         }
     }
 
@@ -286,11 +287,10 @@ impl Stream {
         wall_ms: u64,
     ) -> Attempt {
         let last = self.attempt(op.reader, place.1);
+        let died = |reason| Some(Death { reason, died_ms: wall_ms });
         let (death, hold) = match op.purpose {
-            Purpose::Bury => {
-                let death = Death { reason: DeathReason::MaxFailures, died_ms: wall_ms };
-                (Some(death), Hold::Dead)
-            }
+            Purpose::Bury => (died(DeathReason::MaxFailures), Hold::Dead),
+            Purpose::BuryExpired => (died(DeathReason::Expired), Hold::Dead),
             Purpose::Deliver | Purpose::DeliverDead | Purpose::Expire => {
                 let until_ms = now_ms.saturating_add(held_ms(op.duration_ms));
                 (last.and_then(|last| last.death), Hold::Leased { until_ms })
@@ -305,6 +305,7 @@ impl Stream {
             hold,
             death,
             redrives: last.map_or(0, |last| last.redrives),
+            redriven_ms: last.map_or(0, |last| last.redriven_ms),
         }
     }
 
@@ -357,6 +358,7 @@ impl Stream {
             }
             // The requester has read the message itself: its marks do not show that its retention is over.
             (Purpose::Expire, _) => true,
+            (Purpose::BuryExpired, standing) => same || standing != Standing::Dead,
             (Purpose::Deliver, Standing::Ready)
             | (Purpose::DeliverDead, Standing::Dead)
             | (Purpose::Bury, Standing::Failed) => true,
@@ -378,7 +380,7 @@ impl Stream {
         match judge_lease(last, floor, op.requester, op.counter, now_ms) {
             // To bury or to drop a message is no delivery, and is not counted as one.
             LeaseVote::Granted { receive_count, failure_count }
-                if !same && matches!(op.purpose, Purpose::Bury | Purpose::Expire) =>
+                if !same && !matches!(op.purpose, Purpose::Deliver | Purpose::DeliverDead) =>
             {
                 let failure_count = failure_count.max(told);
                 LeaseVote::Granted { receive_count: receive_count - 1, failure_count }

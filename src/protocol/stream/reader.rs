@@ -205,7 +205,8 @@ impl Reader {
         if attempt.is_some_and(|it| it.is_held(now_ms)) {
             return Standing::Leased;
         }
-        if mark.is_some_and(|mark| mark.ends_ms != 0 && mark.ends_ms <= now_ms) {
+        let has_died = attempt.is_some_and(|it| it.retained_since_ms().is_some());
+        if !has_died && mark.is_some_and(|mark| mark.ends_ms != 0 && mark.ends_ms <= now_ms) {
             return Standing::Expired;
         }
         if attempt.is_some_and(|it| it.is_dead(now_ms)) {
@@ -305,7 +306,14 @@ impl Reader {
                     self.waits.set(dot, *until_ms);
                     return false;
                 }
-                self.window.put_back(place, payload);
+                // In a group a message keeps its place: the others of the group wait for it.
+                let is_grouped = self.rules.is_grouped && mark.is_some_and(|it| it.group.is_some());
+                match self.attempts.get(&dot).is_some_and(|it| it.attempt.receive_count > 0)
+                    && !is_grouped
+                {
+                    true => self.window.put_behind(place, self.counts().ready.saturating_sub(1)),
+                    false => self.window.put_back(place, payload),
+                }
                 true
             }
         }

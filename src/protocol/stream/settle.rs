@@ -102,7 +102,7 @@ impl Stream {
         let open = self.is_open(id, dot);
         let settled = self.is_known(dot) && !open;
         // A lease that has lapsed cannot be extended while another message of its group goes first.
-        if matches!(item.action, SettleAction::Extend { .. })
+        if matches!(item.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
             && self.readers.get(&id).is_some_and(|reader| {
                 let held = reader.attempts.get(&dot).is_some_and(|it| it.attempt.is_held(now_ms));
                 !held && reader.is_blocked(item.place, self.marks.get(&dot), now_ms)
@@ -128,8 +128,15 @@ impl Stream {
                 }
             }
             SettleAction::Remove => self.finish(item.place, settling),
-            SettleAction::Extend { duration_ms } => {
-                let until_ms = settling.now_ms.saturating_add(held_ms(duration_ms));
+            SettleAction::Extend { duration_ms } | SettleAction::Renew { duration_ms } => {
+                let mut until_ms = settling.now_ms.saturating_add(held_ms(duration_ms));
+                if matches!(item.action, SettleAction::Renew { .. })
+                    && rule_on(Rule::RenewalsNeverShorten)
+                    && let Some(last) = self.same_attempt(settling.id, item)
+                    && let Hold::Leased { until_ms: before_ms } = last.hold
+                {
+                    until_ms = until_ms.max(before_ms);
+                }
                 let counts = (item.receive_count, item.failure_count);
                 self.overwrite(item, Hold::Leased { until_ms }, counts, None, settling);
             }
@@ -273,6 +280,7 @@ impl Stream {
             live.attempt.death = None;
             live.attempt.failure_count = 0;
             live.attempt.redrives += 1;
+            live.attempt.redriven_ms = settling.wall_ms;
             live.has_row = true;
             settling.changes.push(Change::PutAttempt(id, dot, live.attempt));
             if std::mem::take(&mut live.has_reason) {
@@ -315,6 +323,7 @@ impl Stream {
             hold,
             death: death.or(kept),
             redrives: last.map_or(0, |last| last.redrives),
+            redriven_ms: last.map_or(0, |last| last.redriven_ms),
         };
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.top = reader.top.max(counter);

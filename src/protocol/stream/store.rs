@@ -205,7 +205,13 @@ impl Stream {
             }
             let (content_mac, hlc) = (header.content_mac, header.hlc);
             let original = envelope.original.clone();
-            let identity = Identity { content_mac, hlc, received_ms: now_ms, original };
+            let identity = Identity {
+                content_mac,
+                hlc,
+                received_ms: now_ms,
+                original,
+                matched: header.matched.len(),
+            };
             let before = self.identities.get(id).map_or(hlc, |it| it.hlc);
             self.sweep_before((before, dot), changes);
             self.identities.remove(id);

@@ -363,6 +363,7 @@ fn the_rows_of_leases_have_golden_bytes() {
         hold: Hold::Leased { until_ms: 8 },
         death: None,
         redrives: 9,
+        redriven_ms: 0,
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);

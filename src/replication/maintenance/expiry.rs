@@ -15,8 +15,8 @@ use crate::replication::operations::take::{CHUNK, of};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::quorum::routing::Route;
 use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::scan;
 use crate::replication::replica::stream_cell::StreamCell;
+use crate::replication::replica::{scan, settings};
 use crate::store::WriteClass;
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ impl Maintenance {
             let stream = &stream.anew();
             let buried = self.operations.bury(&cell, stream, reader).await?;
             let doomed = replica.decide(&cell, reader, |state, _| state.doomed(reader, CHUNK));
-            let expired = self.expire(stream, reader, of(&doomed, Purpose::Expire)).await?;
+            let expired = self.expire(&cell, stream, reader, of(&doomed, Purpose::Expire)).await?;
             attended.buried += buried;
             attended.expired += expired;
             // What could not be won is tried again the next time, if it is still doomed then.
@@ -86,9 +86,13 @@ impl Maintenance {
         loop {
             let stream = &stream.anew();
             let (mut places, next) = self.operations.places(stream, reader, after, limit).await?;
-            // What is leased cannot be won now.
+            // What is leased cannot be won now, and old dead letters say nothing of the messages behind them.
+            let retention = (reader, retention_ms);
             replica.decide(&cell, reader, |state, now_ms| {
-                places.retain(|at| state.standing(reader, *at, now_ms) != Standing::Leased);
+                places.retain(|at| {
+                    state.standing(reader, *at, now_ms) != Standing::Leased
+                        && !replica.is_spared(state, retention, at.1)
+                });
             });
             let (over, read) = self.over(stream, &places, retention_ms).await;
             // A single message may end late because it was delayed. When a whole chunk is young, so is the
@@ -97,7 +101,7 @@ impl Maintenance {
                 return Ok(expired);
             }
             if !over.is_empty() {
-                expired += self.expire(stream, reader, over).await?;
+                expired += self.expire(&cell, stream, reader, over).await?;
             }
             // Only ever forward: a message that is leased and given back meanwhile has its turn later.
             after = if read < places.len() { places[..read].last().copied() } else { next };
@@ -129,17 +133,31 @@ impl Maintenance {
         (places.iter().zip(found).filter_map(is_over).collect(), read)
     }
 
+    /// Drops expired messages, or makes dead letters of them where the queue says so; returns how many.
     async fn expire(
         self: &Arc<Self>,
+        cell: &StreamCell,
         stream: &StreamRef,
         reader: SubscriptionId,
-        places: Vec<Place>,
+        mut places: Vec<Place>,
     ) -> Result<u64, ReplicaRefusal> {
+        let mut buried = 0;
+        if settings::buries_expired(self.replica.catalog(), stream.generation) {
+            let alive = cell.decide(|state| {
+                let is_alive = |at: &mut Place| {
+                    state.attempt(reader, at.1).is_none_or(|it| it.death.is_none())
+                };
+                places.extract_if(.., is_alive).collect()
+            });
+            buried = self.operations.take(stream, reader, alive, Purpose::BuryExpired).await?.len()
+                as u64;
+            metrics::counter!("tertulia_messages_dead_total").increment(buried);
+        }
         let won = self.operations.take(stream, reader, places, Purpose::Expire).await?;
         let settled = self.operations.settle(stream, reader, won, false).await;
         let count = settled.iter().filter(|settled| **settled == Settled::Done).count() as u64;
         metrics::counter!("tertulia_messages_expired_total").increment(count);
-        Ok(count)
+        Ok(buried + count)
     }
 
     /// Removes the rows of what was purged, piece by piece, and readers that left.

@@ -280,9 +280,9 @@ impl Maintenance {
         }
         // The content hash leaves out when and why the message died, now or before: replicas may differ in
         // that, and it is still one copy [F2].
-        let died = content.died.take();
+        let (died, traceparent) = (content.died.take(), content.traceparent.take());
         let same = self.operations.copy_mac(&link.target, &content.to_bytes(), source);
-        content.died = died;
+        (content.died, content.traceparent) = (died, traceparent);
         let content = match &link.tells {
             Tells::Topic(topic) => Content { topic: Some(topic.clone()), ..content },
             Tells::Death(at) => {
@@ -313,6 +313,8 @@ impl Maintenance {
             group: self.operations.group_hash(&link.target, &content),
             // It waited in the source; here it is due.
             delay_ms: 0,
+            // A time to live ends with the message's death [R35].
+            ttl_ms: if matches!(link.tells, Tells::Death(_)) { 0 } else { source.ttl_ms },
             hop,
             set_version: 0,
             matched: Vec::new(),

@@ -14,6 +14,7 @@ pub(super) mod refused_grants;
 pub mod send;
 pub mod settle;
 pub mod stats;
+mod store_votes;
 pub mod subscribe;
 pub(super) mod take;
 pub mod wait;

@@ -22,7 +22,8 @@ impl Operations {
         wanted: &Wanted,
     ) -> Opened {
         let (bytes_max, count) = (wanted.bytes_max, picked.messages.len());
-        let now_ms = self.replica.service().now_ms();
+        let (now_ms, retention) =
+            (self.replica.service().now_ms(), (wanted.reader, wanted.retention_ms));
         let missing: Vec<Place> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
         let (read, _turn) = self.read_in_turn(stream, missing, bytes_max).await;
@@ -38,7 +39,7 @@ impl Operations {
             match found {
                 Found::Here(payload) if full => rest.push((place, Some(payload))),
                 Found::Later => rest.push((place, None)),
-                Found::Here(kept) if kept.ends_ms(wanted.retention_ms) <= now_ms => {
+                Found::Here(kept) if self.replica.has_expired(&picked.cell, retention, &kept) => {
                     picked.cell.decide(|state| state.doom(wanted.reader, place, now_ms));
                     picked.cell.note_left_over();
                 }

@@ -52,7 +52,37 @@ impl Operations {
             Ok(None) => return Settled::Done,
             Err(refusal) => return Settled::Refused(refusal),
         };
-        let items = vec![item(by_name(place), SettleAction::Remove)];
+        self.remove_at(stream, reader, place).await
+    }
+
+    /// Removes the message at a place, even if it is leased [R32].
+    pub async fn remove_at(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        place: Place,
+    ) -> Settled {
+        self.settle_by_name(stream, reader, place, SettleAction::Remove).await
+    }
+
+    /// Makes the dead message at a place ready again.
+    pub async fn redrive_at(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        place: Place,
+    ) -> Settled {
+        self.settle_by_name(stream, reader, place, SettleAction::Redrive).await
+    }
+
+    async fn settle_by_name(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        place: Place,
+        action: SettleAction,
+    ) -> Settled {
+        let items = vec![item(by_name(place), action)];
         self.settle(stream, reader, items, false).await.pop().unwrap_or(Settled::Unknown)
     }
 

@@ -1,22 +1,22 @@
 //! Sending: numbers messages, encrypts them, and stores them at a majority.
 
 use super::Operations;
+use super::store_votes::Sent;
 use crate::base::clock::Clock;
 use crate::base::hlc::Hlc;
-use crate::base::ids::{NodeId, SubscriptionId, UserId};
+use crate::base::ids::{SubscriptionId, UserId};
 use crate::base::rules::{Rule, rule_on};
 use crate::base::seams::long_work;
 use crate::crdt::dot::Dot;
 use crate::message::envelope::{Content, Envelope, GroupHash, Header, Original};
-use crate::protocol::op::{
-    Answer, QuorumOutcome, ReplicaRefusal, Reply, Request, StoreOp, StoreVote,
-};
+use crate::protocol::op::{Answer, ReplicaRefusal, Reply, Request, StoreOp, StoreVote};
 use crate::protocol::quorum::Tally;
 use crate::protocol::stream::{MessageId, StreamKind};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::quorum::peers::CallError;
 use crate::replication::quorum::routing::Route;
 use crate::replication::replica::StoreFailed;
+use crate::replication::replica::routes::Routes;
 use crate::replication::replica::rows::ROW_BYTES;
 use crate::security::sealing::{content_mac, seal_message};
 use crate::store::WriteClass;
@@ -55,13 +55,22 @@ pub struct Outgoing {
     pub ttl_ms: u64,
     /// The times as the request gave them: part of what makes it the same message [F2].
     pub times_given: Vec<u8>,
+    /// The one subscription that may get it: a dead letter goes back only to where it died.
+    pub only_for: Option<SubscriptionId>,
 }
 
 impl Outgoing {
     /// A message without name and times.
     #[must_use]
     pub fn plain(content: Content) -> Self {
-        Self { content, named: None, delay_ms: 0, ttl_ms: 0, times_given: Vec::new() }
+        Self {
+            content,
+            named: None,
+            delay_ms: 0,
+            ttl_ms: 0,
+            times_given: Vec::new(),
+            only_for: None,
+        }
     }
 
     fn has_mark(&self) -> bool {
@@ -97,86 +106,6 @@ impl Stored {
         match (&self, &next) {
             (Self::Done { .. }, _) | (Self::Unknown, Self::NotStored(_)) => self,
             _ => next,
-        }
-    }
-}
-
-/// One message while replicas are asked.
-struct Sent {
-    id: MessageId,
-    matched: usize,
-    is_duplicate: bool,
-    is_here: bool,
-    /// In the first round no replica can know the message from this very send.
-    is_first_round: bool,
-    tally: Tally,
-    /// Replicas that know another content under its name [F1].
-    clash: Tally,
-    /// Replicas where an earlier message by its key still waits; no other votes are counted here.
-    earlier: Tally,
-    refusal: ReplicaRefusal,
-}
-
-impl Sent {
-    fn refuse(&mut self, node: NodeId, why: ReplicaRefusal) {
-        self.refusal = why;
-        self.tally.no(node);
-        self.clash.no(node);
-    }
-
-    fn count(&mut self, node: NodeId, vote: Option<&StoreVote>) {
-        match vote {
-            Some(vote @ (StoreVote::Stored | StoreVote::Known | StoreVote::KnownUpTo(_))) => {
-                // Another replica knows an earlier send of the message, which this node may have missed [G8].
-                self.is_duplicate |= self.is_first_round && *vote == StoreVote::Known;
-                self.tally.yes(node);
-                self.clash.no(node);
-            }
-            Some(StoreVote::OtherContent) => {
-                self.tally.no(node);
-                self.clash.yes(node);
-            }
-            // The replica has an earlier message by the key instead, which may be settled elsewhere.
-            Some(StoreVote::Earlier) => {
-                self.tally.lost(node);
-                self.clash.no(node);
-                self.earlier.yes(node);
-            }
-            None => self.lost(node),
-        }
-    }
-
-    fn lost(&mut self, node: NodeId) {
-        self.tally.lost(node);
-        self.clash.lost(node);
-    }
-
-    /// Whether no further answer can change the outcome. If a majority knows another content under the name,
-    /// this one is never stored, whatever the others say [F1].
-    fn is_certain(&self) -> bool {
-        let is_done = self.tally.reached() || self.clash.reached() || self.earlier.reached();
-        let is_open = self.earlier.copies() > 0 && !self.tally.complete();
-        let is_settled = self.tally.outcome().is_some() && self.clash.outcome().is_some();
-        is_done || (is_settled && !is_open)
-    }
-
-    fn outcome(self) -> Stored {
-        if self.clash.reached() {
-            return Stored::NotStored(ReplicaRefusal::OtherContent);
-        }
-        // If the earlier message still waits at a majority, this send is a duplicate of it.
-        let is_earlier = self.earlier.reached();
-        let tally = if is_earlier { &self.earlier } else { &self.tally };
-        match tally.outcome() {
-            Some(QuorumOutcome::Done) => Stored::Done {
-                id: self.id,
-                copies: tally.copies(),
-                is_duplicate: self.is_duplicate || is_earlier,
-                matched: self.matched,
-                is_here: self.is_here,
-            },
-            Some(QuorumOutcome::NotStored) => Stored::NotStored(self.refusal),
-            Some(QuorumOutcome::Unknown) | None => Stored::Unknown,
         }
     }
 }
@@ -255,11 +184,25 @@ impl Operations {
                 Err(ReplicaRefusal::StaleSet) => {}
                 Err(refusal) => return Err(refusal),
                 Ok((request, votes, local)) => {
-                    return Ok(self.count_stores(stream, request, votes, local, all_copies).await);
+                    let mut stored =
+                        self.count_stores(stream, request, votes, local, all_copies).await;
+                    self.recount_duplicates(stream, &mut stored);
+                    return Ok(stored);
                 }
             }
         }
         Err(ReplicaRefusal::StaleSet)
+    }
+
+    /// A repeat reaches nobody: its answer names the subscriptions that got the first publish.
+    fn recount_duplicates(&self, stream: &StreamRef, stored: &mut [Stored]) {
+        for stored in stored {
+            if let Stored::Done { id, is_duplicate: true, matched, .. } = stored
+                && let Some(cell) = self.replica.loaded_cell(stream.generation)
+            {
+                *matched = cell.decide(|state| state.matched(id.dot())).unwrap_or(*matched);
+            }
+        }
     }
 
     async fn originate(
@@ -287,10 +230,7 @@ impl Operations {
             return Err(ReplicaRefusal::Overloaded);
         }
         let (set_version, matched) = match is_topic.then(|| cell.routes()) {
-            Some(routes) => {
-                let contents = messages.iter().map(|message| &message.content).collect();
-                (routes.set().version, routes.matched(contents).await)
-            }
+            Some(routes) => (routes.set().version, readers_of(&routes, messages).await),
             None => (0, vec![Vec::new(); messages.len()]),
         };
         let plain: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
@@ -328,7 +268,10 @@ impl Operations {
         plain: &[u8],
         (dot, hlc): (Dot, Hlc),
     ) -> Header {
-        let mac = content_mac(&stream.key, &[plain, &sender.id.0, &message.times_given]);
+        let mac = content_mac(
+            &stream.key,
+            &[message.content.compared(plain), &sender.id.0, &message.times_given],
+        );
         let group = self.group_hash(stream, &message.content);
         Header {
             dot,
@@ -488,6 +431,16 @@ impl Operations {
         // If it cannot be written the next send meets it again.
         let _ = replica.take_in(&cell, size, |state, _| ((), state.mint_above(number))).await;
     }
+}
+
+/// For each message of a topic, the subscriptions that get it.
+async fn readers_of(routes: &Routes, messages: &[Outgoing]) -> Vec<Vec<SubscriptionId>> {
+    let mut matched =
+        routes.matched(messages.iter().map(|message| &message.content).collect()).await;
+    for (readers, message) in matched.iter_mut().zip(messages) {
+        readers.retain(|reader| message.only_for.is_none_or(|only| only == *reader));
+    }
+    matched
 }
 
 /// Ends the wait for all copies, but not before the outcome is `certain`: the majority has until the

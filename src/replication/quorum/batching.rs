@@ -16,7 +16,7 @@ use crate::base::limits::{
 use crate::base::rules::{Rule, rule_on};
 use crate::base::seams::Spawn;
 use crate::crdt::context::DotSet;
-use crate::protocol::op::{Answer, Purpose, ReplicaRefusal, Request, StoreOp};
+use crate::protocol::op::{Answer, ReplicaRefusal, Request, StoreOp};
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,7 +40,7 @@ impl BatchedCall {
     pub(in crate::replication) fn may_be(request: &Request) -> bool {
         match request {
             Request::Store(_) | Request::Settle(_) => true,
-            Request::Lease(op) => op.purpose != Purpose::Expire,
+            Request::Lease(op) => !op.purpose.needs_expiry(),
             _ => false,
         }
     }

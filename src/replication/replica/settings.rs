@@ -104,6 +104,12 @@ pub(in crate::replication) fn is_discarded(catalog: &Catalog, generation: Genera
     record.state == State::Sealed && ending == Ending::Discard
 }
 
+/// Whether a queue makes dead letters of its expired messages.
+pub(in crate::replication) fn buries_expired(catalog: &Catalog, generation: Generation) -> bool {
+    let record = catalog.stream_by_generation(generation);
+    record.is_some_and(|(_, it)| it.queue().is_some_and(|queue| queue.config.dead_letter_expired))
+}
+
 /// How many replicas the record of a stream asks for; `None`: it has no record.
 pub(in crate::replication) fn replicas(catalog: &Catalog, generation: Generation) -> Option<usize> {
     let (_, record) = catalog.stream_by_generation(generation)?;

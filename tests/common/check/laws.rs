@@ -158,8 +158,7 @@ fn tell(
     let stored = story.sends.iter().any(|send| send.outcome == Outcome::Stored);
     let came = !story.receives.is_empty();
     let refused = story.sends.iter().all(|send| send.outcome == Outcome::NotStored);
-    let began = story.sends.iter().map(|send| send.invoked_ns).min();
-    let purged = purges.iter().any(|purge| began.is_some_and(|began| began < ended(purge)));
+    let purged = purges.iter().any(|purge| may_be_purged(story, purge));
     let mortal = story.sends.iter().any(|send| send.ttl_ms.is_some());
     let settled = !story.takes.is_empty();
     let settled = settled || story.acks.iter().any(|ack| ack.outcome != Outcome::Lost);
@@ -173,24 +172,27 @@ fn tell(
     note(&mut findings.refused_but_came, came && !story.sends.is_empty() && refused);
     note(&mut findings.unaccounted, missing && came);
     // A purge removes what was acknowledged before it began, and none of that may be delivered again.
-    let sent_at =
-        story.sends.iter().filter(|send| send.outcome == Outcome::Stored).map(|s| ended(s));
-    let sent_at = sent_at.min().unwrap_or(u64::MAX);
+    // It also frees their keys: each send under a key that may have come after it makes a new message [R34].
+    let freed = purges.iter().filter(|purge| separates(story, purge)).count();
+    let taken_in = story.sends.iter().filter(|send| send.outcome != Outcome::NotStored);
+    let sent_at = taken_in.map(|send| ended(send)).max().filter(|_| stored).unwrap_or(u64::MAX);
     let gone_at = purges.iter().filter(|p| p.outcome == Outcome::Done && sent_at < p.invoked_ns);
     let gone_at = gone_at.map(|purge| ended(purge)).min().unwrap_or(u64::MAX);
     let after = |at: u64| story.receives.iter().any(|receive| receive.invoked_ns > at);
     note(&mut findings.back_after_purge, after(gone_at));
+    let ids: BTreeSet<_> = story.receives.iter().map(|receive| receive.id.as_deref()).collect();
+    // Settlements name no id, so they cannot be told apart among several messages of one key.
+    let is_one = freed == 0 || ids.len() <= 1;
     let acked_at = story.acks.iter().filter(|ack| ack.outcome == Outcome::Done).map(|a| ended(a));
     let acked_at = acked_at.chain(story.takes.iter().map(|take| ended(take))).min();
-    note(&mut findings.back_after_ack, acked_at.is_some_and(after));
-    let ids: BTreeSet<_> = story.receives.iter().map(|receive| receive.id.as_deref()).collect();
+    note(&mut findings.back_after_ack, is_one && acked_at.is_some_and(after));
     let keyed = story.sends.iter().any(|send| send.key.is_some());
     let once = keyed || story.sends.len() == 1;
-    note(&mut findings.doubled, ids.len() > 1 && once);
+    note(&mut findings.doubled, ids.len() > 1 + freed && once);
     note(&mut findings.taken_twice, story.takes.len() > ids.len());
     note(&mut findings.fence_fell, fence_fell(&story.receives));
     let holds = holds(story, terms);
-    note(&mut findings.held_twice, overlap(&holds));
+    note(&mut findings.held_twice, is_one && overlap(&holds));
     let counts = &mut findings.counts;
     counts.sent += usize::from(stored);
     counts.delivered += story.receives.len();
@@ -198,6 +200,24 @@ fn tell(
     counts.recovered += usize::from(came && !stored);
     counts.duplicated += usize::from(ids.len() > 1 && !once);
     counts.holds += holds.len();
+}
+
+/// Whether one send of a message may have come before a purge, and another one after the purge began.
+fn separates(story: &Story<'_>, purge: &Line) -> bool {
+    let is_after = |(at, first): (usize, &&Line)| {
+        let mut others = story.sends.iter().enumerate().filter(|(other, _)| *other != at);
+        first.invoked_ns < ended(purge) && others.any(|(_, send)| ended(send) > purge.invoked_ns)
+    };
+    story.sends.iter().enumerate().any(is_after)
+}
+
+/// Whether a purge may have removed a message for good. It has not if the message was sent again after it, and
+/// no send ran beside it.
+fn may_be_purged(story: &Story<'_>, purge: &Line) -> bool {
+    let (before, after): (Vec<&Line>, Vec<&Line>) =
+        story.sends.iter().partition(|send| send.invoked_ns < ended(purge));
+    let is_sent_again = after.iter().any(|send| send.outcome == Outcome::Stored);
+    before.iter().any(|send| !is_sent_again || ended(send) > purge.invoked_ns)
 }
 
 fn fence_fell(receives: &[&Line]) -> bool {

@@ -137,6 +137,8 @@ fn what_a_receive_settles_is_given_once() {
 fn what_was_purged_is_gone() {
     let purge = line(Op::Purge, 3, 4, Outcome::Done);
     assert_eq!(wrong(&[sent(), purge.clone(), drained()]), [""; 0]);
+    let again = line(Op::Send, 5, 6, Outcome::Stored);
+    assert_eq!(wrong(&[sent(), purge.clone(), again, drained()]), ["lost"], "its key is free");
     assert_eq!(wrong(&[sent(), purge, got(5, 6, 1), drained()]), ["back_after_purge"]);
     let mut mortal = sent();
     mortal.ttl_ms = Some(1);

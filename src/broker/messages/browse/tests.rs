@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::broker::messages::redrive::{Letters, Redriven};
 use crate::broker::messages::send::{Due, SendStatus};
 use crate::broker::testing::{broker, broker_and_clock, fault, user};
 use crate::broker::{
@@ -270,18 +271,21 @@ async fn dead_letters_are_driven_back_the_oldest_first() {
         release(&broker, &ana, &message, ReleaseOutcome::Poison).await;
     }
     assert!(receive(&broker, &ana, 3).await.is_empty());
-    assert_eq!(broker.messages.redrive(&ana, Q, 2).await, Ok(Redriven { moved: 2, remaining: 1 }));
+    assert_eq!(
+        broker.messages.redrive(&ana, Q, Letters::Oldest(2)).await,
+        Ok(Redriven { moved: 2, remaining: 1, skipped: 0 })
+    );
     let got = receive(&broker, &ana, 3).await;
     let bodies: Vec<_> = got.iter().map(|m| m.content.body.clone()).collect();
     assert_eq!(bodies, ["a", "b"].map(|text| Body::Text(text.into())));
     assert!(got.iter().all(|m| m.failure_count == 0 && m.content.died.is_none()));
     assert_eq!(
-        broker.messages.redrive(&ana, Q, 1_000).await,
-        Ok(Redriven { moved: 1, remaining: 0 })
+        broker.messages.redrive(&ana, Q, Letters::Oldest(1_000)).await,
+        Ok(Redriven { moved: 1, remaining: 0, skipped: 0 })
     );
     assert_eq!(
-        broker.messages.redrive(&ana, Q, 1_000).await,
-        Ok(Redriven { moved: 0, remaining: 0 })
+        broker.messages.redrive(&ana, Q, Letters::Oldest(1_000)).await,
+        Ok(Redriven { moved: 0, remaining: 0, skipped: 0 })
     );
 }
 
@@ -297,4 +301,31 @@ fn spans_are_rounded_up_to_what_people_say() {
     ] {
         assert_eq!(span(ms), words, "{ms}");
     }
+}
+
+#[tokio::test]
+async fn r35_the_retention_counts_anew_from_a_death_and_from_a_redrive() {
+    let (broker, clock) = broker_and_clock();
+    let ana = user(&broker, "ana").await;
+    let brief = QueueChange { retention_seconds: Some(100), ..QueueChange::default() };
+    broker.objects.put_queue(&ana, "q", brief).await.unwrap();
+    let after = async |seconds: u64| {
+        clock.advance_ms(seconds * 1_000);
+        broker.messages.look_at_heads(None).await;
+        all(&broker, &ana, None)
+            .await
+            .into_iter()
+            .map(|(text, state, _)| (text, state))
+            .collect::<Vec<_>>()
+    };
+    let only = |state| [("bad".to_owned(), state)];
+    for text in ["bad", "never received"] {
+        send(&broker, &ana, text, Due::Default).await;
+    }
+    after(80).await;
+    release(&broker, &ana, &receive(&broker, &ana, 1).await[0], ReleaseOutcome::Poison).await;
+    assert_eq!(after(80).await, only(MessageState::Dead));
+    broker.messages.redrive(&ana, Q, Letters::Oldest(1)).await.unwrap();
+    assert_eq!(after(80).await, only(MessageState::Ready));
+    assert_eq!(after(30).await, []);
 }

@@ -105,6 +105,6 @@ async fn f5_a_subscription_that_ends_while_its_topic_is_sealed_is_no_reader_afte
     // One round of the worker takes the topic's deletion back; the next at the latest ends the subscription.
     broker.objects.finish_deletions().await;
     assert_eq!(broker.objects.finish_deletions().await, None);
-    assert_eq!(broker.objects.readers_of(topic.generation).await.unwrap().filters.len(), 1);
+    assert_eq!(crate::broker::testing::readers_of(&broker, topic.generation).filters.len(), 1);
     assert_eq!(ended, Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }));
 }

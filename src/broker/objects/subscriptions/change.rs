@@ -21,6 +21,8 @@ pub struct SubscriptionChange {
     pub dead_letter: Option<String>,
     /// Receives find nothing, and links move nothing.
     pub paused: Option<bool>,
+    /// Seconds for which the lease of a pushed message is renewed: 0 to 43,200.
+    pub max_renewal_seconds: Option<i32>,
     /// Which messages it gets. Fixed.
     pub filter: Option<Filter>,
     /// Whether it begins with new messages or with the oldest that is kept. Fixed.
@@ -30,7 +32,7 @@ pub struct SubscriptionChange {
 }
 
 impl SubscriptionChange {
-    fn settings(&self) -> [Setting<SubscriptionConfig>; 5] {
+    fn settings(&self) -> [Setting<SubscriptionConfig>; 6] {
         numbers![
             self,
             lease_seconds: 1 => LEASE_SECONDS_MAX,
@@ -38,6 +40,7 @@ impl SubscriptionChange {
             backoff_min_seconds: 0 => BACKOFF_SECONDS_MAX,
             backoff_max_seconds: 0 => BACKOFF_SECONDS_MAX,
             max_in_flight: 1 => IN_FLIGHT_MAX,
+            max_renewal_seconds: 0 => LEASE_SECONDS_MAX,
         ]
     }
 
@@ -79,6 +82,7 @@ impl SubscriptionChange {
             max_in_flight: self.max_in_flight.unwrap_or(config.max_in_flight),
             dead_letter,
             paused: self.paused.unwrap_or(config.paused),
+            max_renewal_seconds: self.max_renewal_seconds.unwrap_or(config.max_renewal_seconds),
         };
         if next.backoff_min_seconds > next.backoff_max_seconds {
             let message = "the shortest pause is longer than the longest";

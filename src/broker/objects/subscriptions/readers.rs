@@ -162,19 +162,6 @@ impl Objects {
         Ok(set.clone())
     }
 
-    /// A topic's readers as last decided, confirmed by a majority of the register's homes.
-    pub(in crate::broker) async fn readers_of(
-        &self,
-        topic: Generation,
-    ) -> BrokerResult<SubscriptionSet> {
-        let key = readers_key(topic);
-        self.records.confirm(&key).await?;
-        Ok(match self.catalog.get(&key).as_deref().map(|record| &record.value) {
-            Some(Value::Readers(set)) => set.clone(),
-            _ => SubscriptionSet::default(),
-        })
-    }
-
     /// Frees the readers' register of a deleted topic.
     pub(in crate::broker) async fn free_readers(&self, topic: Generation) -> BrokerResult<()> {
         self.records.free(&readers_key(topic)).await.map(|_| ())

@@ -447,6 +447,6 @@ async fn r36_what_ended_before_it_had_begun_is_no_reader() {
     let started = broker.objects.started(&key("a"), starting.clone()).await;
     assert_eq!(started, Err(Refusal::SubscriptionNotFound));
     let (topic, _) = broker.objects.topic_of(&starting).unwrap();
-    let readers = broker.objects.readers_of(topic.generation).await.unwrap();
+    let readers = crate::broker::testing::readers_of(&broker, topic.generation);
     assert!(readers.filters.is_empty(), "{readers:?}");
 }

@@ -59,6 +59,7 @@ fn pause_ms(failures: u32, by: &SettleItem) -> u64 {
         hold: crate::protocol::lease::Hold::Dead,
         death: None,
         redrives: 0,
+        redriven_ms: 0,
     };
     RULES.backoff_ms(failures, &attempt)
 }
@@ -167,7 +168,7 @@ impl Message {
         if (last.by.requester, last.by.counter) != (item.requester, item.counter) {
             return false;
         }
-        let LeaseState::Until(_) = last.held else {
+        let LeaseState::Until(until) = last.held else {
             return matches!(action, SettleAction::Release { .. });
         };
         let free =
@@ -179,6 +180,10 @@ impl Message {
             }
             SettleAction::Extend { duration_ms } => {
                 last.held = LeaseState::Until(now + duration_ms + duration_ms / 40);
+                last.is_extended = true;
+            }
+            SettleAction::Renew { duration_ms } => {
+                last.held = LeaseState::Until(until.max(now + duration_ms + duration_ms / 40));
                 last.is_extended = true;
             }
             SettleAction::Release { outcome, delay_ms } => {

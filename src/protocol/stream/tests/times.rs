@@ -86,6 +86,7 @@ fn what_others_have_under_lease_is_left_alone_and_comes_back() {
         hold: Hold::Leased { until_ms: 60_000 },
         death: None,
         redrives: 0,
+        redriven_ms: 0,
     };
     let theirs = Leases { top: 7, now_ms: 500, attempts: vec![attempt] };
     bench.stream.leave_to_others(Q, &theirs, 2_000, 10);

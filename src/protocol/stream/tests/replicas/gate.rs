@@ -5,7 +5,7 @@ use super::*;
 use crate::base::rules::{Rule, without};
 use crate::layout::view::{View, ViewId};
 use crate::message::envelope::GroupHash;
-use crate::protocol::op::{Closes, QuorumOutcome, Seal};
+use crate::protocol::op::{Closes, QuorumOutcome, ReleaseOutcome, Seal};
 use crate::protocol::quorum::Tally;
 use crate::protocol::register::tests::h43_an_acceptance_is_late;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,93 +17,39 @@ const C: u8 = 0b100;
 
 type Schedule = (Rule, &'static str, fn());
 
-const SCHEDULES: [Schedule; 25] = [
-    (Rule::FencesAreDrawnOnce, "h25_a_withdrawal_is_late", h25_a_withdrawal_is_late),
-    (
-        Rule::ContextNeedsPayload,
-        "h13_a_context_comes_without_its_payload",
-        h13_a_context_comes_without_its_payload,
-    ),
-    (
-        Rule::DamagedGivesNoEvidence,
-        "h14_a_damaged_replica_gives_evidence",
-        h14_a_damaged_replica_gives_evidence,
-    ),
-    (
-        Rule::ReplicasCountLeasesLonger,
-        "h22_the_clocks_of_replicas_run_fast",
-        h22_the_clocks_of_replicas_run_fast,
-    ),
-    (
-        Rule::FencesRise,
-        "h26_a_slow_request_has_a_low_counter",
-        h26_a_slow_request_has_a_low_counter,
-    ),
-    (
-        Rule::RefusedMeansNotWritten,
-        "h35_one_replica_has_it_and_two_refuse",
-        h35_one_replica_has_it_and_two_refuse,
-    ),
-    (
-        Rule::PurgeCoversTheUnseen,
-        "h38_a_purge_meets_what_is_not_here",
-        h38_a_purge_meets_what_is_not_here,
-    ),
-    (Rule::PromisesBind, "h43_an_acceptance_is_late", h43_an_acceptance_is_late),
-    (
-        Rule::KeysWaitForAllReplicas,
-        "h16_a_key_is_forgotten_too_early",
-        h16_a_key_is_forgotten_too_early,
-    ),
-    (Rule::KeysBindContent, "h40_two_contents_have_one_key", h40_two_contents_have_one_key),
-    (
-        Rule::SettlingNeedsTheLease,
-        "h06_an_ack_meets_a_lease_in_flight",
-        h06_an_ack_meets_a_lease_in_flight,
-    ),
-    (Rule::SealedTakesNoSends, "h48_a_send_meets_a_seal", h48_a_send_meets_a_seal),
-    (
-        Rule::DisownedBallotsAreRefused,
-        "h27_a_disowned_grant_is_completed",
-        h27_a_disowned_grant_is_completed,
-    ),
-    (Rule::LapsesCountAsFailures, "h31_its_consumers_die_of_it", h31_its_consumers_die_of_it),
-    (Rule::DotsNameTheBoot, "h12_a_number_is_drawn_twice", h12_a_number_is_drawn_twice),
-    (
-        Rule::VotesNameTheContent,
-        "h40_a_vote_is_about_another_content",
-        h40_a_vote_is_about_another_content,
-    ),
-    (
-        Rule::EarlierBootsAreRefused,
-        "h12_a_store_of_an_earlier_life_is_late",
-        h12_a_store_of_an_earlier_life_is_late,
-    ),
-    (
-        Rule::GrantsNeedPayload,
-        "h30_only_one_replica_has_what_is_received",
-        h30_only_one_replica_has_what_is_received,
-    ),
-    (Rule::OnlyWonLeasesCount, "h31_nobody_ever_received_it", h31_nobody_ever_received_it),
-    (Rule::NoGrantOverOwnLease, "h26_a_request_is_made_twice", h26_a_request_is_made_twice),
-    (Rule::MajorityOfClocksDecides, "h32_one_clock_is_fast", h32_one_clock_is_fast),
-    (Rule::BrokerLeasesToo, "h33_one_drops_what_another_holds", h33_one_drops_what_another_holds),
-    (
-        Rule::OldestOfGroupFirst,
-        "h29_the_dispatcher_lacks_the_oldest",
-        h29_the_dispatcher_lacks_the_oldest,
-    ),
-    (
-        Rule::OnlyHoldersEndLeases,
-        "h28_repair_copies_a_running_lease",
-        h28_repair_copies_a_running_lease,
-    ),
-    (
-        Rule::PurgeSparesLaterSends,
-        "h39_a_purge_arrives_after_its_key_was_used_again",
-        h39_a_purge_arrives_after_its_key_was_used_again,
-    ),
-];
+macro_rules! schedules {
+    ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
+}
+
+const SCHEDULES: [Schedule; 27] = schedules! {
+    FencesAreDrawnOnce: h25_a_withdrawal_is_late,
+    ContextNeedsPayload: h13_a_context_comes_without_its_payload,
+    DamagedGivesNoEvidence: h14_a_damaged_replica_gives_evidence,
+    ReplicasCountLeasesLonger: h22_the_clocks_of_replicas_run_fast,
+    FencesRise: h26_a_slow_request_has_a_low_counter,
+    RefusedMeansNotWritten: h35_one_replica_has_it_and_two_refuse,
+    PurgeCoversTheUnseen: h38_a_purge_meets_what_is_not_here,
+    PromisesBind: h43_an_acceptance_is_late,
+    KeysWaitForAllReplicas: h16_a_key_is_forgotten_too_early,
+    KeysBindContent: h40_two_contents_have_one_key,
+    SettlingNeedsTheLease: h06_an_ack_meets_a_lease_in_flight,
+    SealedTakesNoSends: h48_a_send_meets_a_seal,
+    DisownedBallotsAreRefused: h27_a_disowned_grant_is_completed,
+    LapsesCountAsFailures: h31_its_consumers_die_of_it,
+    DotsNameTheBoot: h12_a_number_is_drawn_twice,
+    VotesNameTheContent: h40_a_vote_is_about_another_content,
+    EarlierBootsAreRefused: h12_a_store_of_an_earlier_life_is_late,
+    GrantsNeedPayload: h30_only_one_replica_has_what_is_received,
+    OnlyWonLeasesCount: h31_nobody_ever_received_it,
+    NoGrantOverOwnLease: h26_a_request_is_made_twice,
+    MajorityOfClocksDecides: h32_one_clock_is_fast,
+    BrokerLeasesToo: h33_one_drops_what_another_holds,
+    OldestOfGroupFirst: h29_the_dispatcher_lacks_the_oldest,
+    OnlyHoldersEndLeases: h28_repair_copies_a_running_lease,
+    PurgeSparesLaterSends: h39_a_purge_arrives_after_its_key_was_used_again,
+    RenewalsNeverShorten: h23_a_renewal_follows_a_long_extension,
+    DeathEndsTheTimeToLive: h34_a_dead_letter_outlives_its_time_to_live,
+};
 
 /// A receive request that reaches replicas one at a time.
 #[derive(Clone, Copy)]
@@ -452,6 +398,43 @@ fn h32_one_clock_is_fast() {
     cluster.now_ms = now_ms;
     cluster.ask(&mut slow, 1);
     assert!(cluster.won.is_empty(), "G2: {dot} is handed out before it is due");
+}
+
+fn h23_a_renewal_follows_a_long_extension() {
+    let mut cluster = Cluster::new();
+    let place = cluster.sent(0, A | B | C);
+    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
+    let item = cluster.won[0].item;
+    let long = SettleAction::Extend { duration_ms: 10 * LEASE_MS };
+    for action in [long, SettleAction::Renew { duration_ms: LEASE_MS }] {
+        for n in 0..3 {
+            assert_eq!(cluster.settle_at(n, SettleItem { action, ..item }), SettleVote::Counted);
+        }
+    }
+    let standing = cluster.replicas[0].stream.standing(Q, place, cluster.now_ms + 9 * LEASE_MS);
+    assert!(standing == Standing::Leased, "G3: {} is free while its lease runs", place.1);
+}
+
+fn h34_a_dead_letter_outlives_its_time_to_live() {
+    let mut cluster = Cluster::new();
+    let mut header = head(cluster.replicas[0].stream.mint(0), 10);
+    header.ttl_ms = 5 * LEASE_MS;
+    cluster.tried.insert(header.dot);
+    let op = store_op(vec![sealed(header)]);
+    for bench in &mut cluster.replicas {
+        let (_, changes) = bench.stream.store(&op, BOUNDS, 10, true).unwrap();
+        bench.commit(changes);
+    }
+    let place = cluster.place(0);
+    cluster.lease(0, Purpose::Deliver, place, A | B | C, 0);
+    let item = cluster.won[0].item;
+    let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
+    for (action, wanted) in [(poison, Standing::Dead), (SettleAction::Redrive, Standing::Ready)] {
+        cluster.settle_at(0, SettleItem { action, ..item });
+        cluster.now_ms += 10 * LEASE_MS;
+        let standing = cluster.replicas[0].stream.standing(Q, place, cluster.now_ms);
+        assert!(standing == wanted, "G14: {} is {standing:?} after {action:?}", place.1);
+    }
 }
 
 fn h33_one_drops_what_another_holds() {

@@ -1,0 +1,65 @@
+//! The document as the page shows it. Generators get the whole one; a person needs the fields of a request in
+//! sight while trying it, and the errors out of the way.
+
+use serde_yaml_ng::{Mapping, Value};
+
+/// A document for the page, from its JSON.
+pub(super) fn for_people(json: &str) -> String {
+    let whole: Value = serde_json::from_str(json).expect("the document is JSON");
+    let mut page = whole.clone();
+    let paths = page["paths"].as_mapping_mut().into_iter().flat_map(Mapping::values_mut);
+    for operation in paths.filter_map(Value::as_mapping_mut).flat_map(Mapping::values_mut) {
+        if let Some(body) = operation.get_mut("requestBody") {
+            let rows = fields(&whole, &body["content"]["application/json"]["schema"], "");
+            if !rows.is_empty() {
+                body["description"] = format!("| field | meaning |\n| --- | --- |\n{rows}").into();
+            }
+        }
+        if let Some(responses) = operation.get_mut("responses").and_then(Value::as_mapping_mut) {
+            fold_errors(&whole, responses);
+        }
+    }
+    serde_json::to_string(&page).expect("the document is plain data")
+}
+
+/// The value that a `$ref` names, or the value itself.
+fn resolved<'a>(whole: &'a Value, value: &'a Value) -> &'a Value {
+    let reference = value["$ref"].as_str().or(value["allOf"][0]["$ref"].as_str());
+    reference.map_or(value, |path| path.split('/').skip(1).fold(whole, |at, name| &at[name]))
+}
+
+/// A table's row for each field of a schema, and of the objects in it.
+fn fields(whole: &Value, schema: &Value, prefix: &str) -> String {
+    let mut rows = String::new();
+    for (name, field) in resolved(whole, schema)["properties"].as_mapping().into_iter().flatten() {
+        let name = format!("{prefix}{}", name.as_str().unwrap_or_default());
+        let about = field["description"].as_str().unwrap_or_default().replace('\n', " ");
+        let words = resolved(whole, field)["enum"].as_sequence().into_iter().flatten();
+        let words: Vec<_> =
+            words.filter_map(Value::as_str).map(|word| format!("`{word}`")).collect();
+        let choice =
+            if words.is_empty() { String::new() } else { format!(" One of {}.", words.join(", ")) };
+        rows += &format!("| `{name}` | {}{choice} |\n", about.replace('|', "\\|"));
+        rows += &fields(whole, field, &format!("{name}."));
+        rows += &fields(whole, &field["items"], &format!("{name}[]."));
+    }
+    rows
+}
+
+/// Replaces all error responses by one list that opens on a click.
+fn fold_errors(whole: &Value, responses: &mut Mapping) {
+    let mut lines = String::new();
+    responses.retain(|status, response| {
+        let Some(status) = status.as_str().filter(|status| *status >= "400") else { return true };
+        let about = resolved(whole, response)["description"].as_str().unwrap_or_default();
+        lines += &format!("- **{status}** {}\n", about.replace('\n', " "));
+        false
+    });
+    if !lines.is_empty() {
+        let text = format!("<details><summary>Errors</summary>\n\n{lines}\n</details>");
+        responses.insert(
+            "default".into(),
+            Mapping::from_iter([("description".into(), text.into())]).into(),
+        );
+    }
+}

@@ -1,0 +1,127 @@
+//! What serializers write without meaning harm: `null` for a field that is not given, and `300.0` for 300.
+//!
+//! A body that does not fit its type is rewritten without these, and read once more. So the usual body is read
+//! in one pass, and no field needs a reader of its own.
+
+/// What becomes of the fields that are `null`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Nulls {
+    Drop,
+    Keep,
+}
+
+/// The greatest whole number that a JSON reader keeps exactly.
+const EXACT_MAX: f64 = ((1_u64 << 53) - 1) as f64;
+
+/// Rewrites valid JSON: whole numbers lose their fraction and exponent, and white space goes. The result is
+/// at most twice as long.
+pub(super) fn rewritten(mut json: &str, nulls: Nulls) -> String {
+    let mut out = String::with_capacity(json.len());
+    // Where the last string begins in `out`: before a colon it is the field's name.
+    let mut string_at = 0;
+    loop {
+        json = json.trim_ascii_start();
+        let (token, rest) = json.split_at(token_bytes(json));
+        json = rest;
+        match token.as_bytes().first() {
+            None => return out,
+            Some(b'"') => {
+                string_at = out.len();
+                out.push_str(token);
+            }
+            Some(b'n') if nulls == Nulls::Drop && out.ends_with(':') => {
+                out.truncate(string_at);
+                if out.ends_with(',') {
+                    out.pop();
+                }
+            }
+            // The fields before it were all dropped.
+            Some(b',') if out.ends_with('{') => {}
+            _ => out.push_str(whole_number(token).as_deref().unwrap_or(token)),
+        }
+    }
+}
+
+/// Bytes of the string, the number, the word or the punctuation mark that valid JSON begins with.
+fn token_bytes(json: &str) -> usize {
+    let mut bytes = json.bytes().enumerate();
+    match bytes.next() {
+        None => 0,
+        Some((_, b'"')) => {
+            while let Some((at, byte)) = bytes.next() {
+                match byte {
+                    b'\\' => drop(bytes.next()),
+                    b'"' => return at + 1,
+                    _ => {}
+                }
+            }
+            json.len()
+        }
+        Some((_, b'{' | b'}' | b'[' | b']' | b':' | b',')) => 1,
+        Some(_) => json.find([',', '}', ']', ' ', '\t', '\r', '\n']).unwrap_or(json.len()),
+    }
+}
+
+/// The digits of a number that is whole though it has a fraction or an exponent.
+fn whole_number(token: &str) -> Option<String> {
+    let number: f64 = token.contains(['.', 'e', 'E']).then(|| token.parse().ok())??;
+    let digits =
+        (number.fract() == 0.0 && number.abs() <= EXACT_MAX).then(|| (number as i64).to_string());
+    digits.filter(|digits| digits.len() <= 2 * token.len())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    fn value() -> impl Strategy<Value = Value> {
+        let text = "[nul:,{}\"\\\\é1.0]{0,6}";
+        let number = (-40..40).prop_map(|quarters| json!(f64::from(quarters) / 4.0));
+        let leaf =
+            prop_oneof![Just(Value::Null), Just(json!(true)), number, text.prop_map(Value::from)];
+        leaf.prop_recursive(3, 20, 4, move |inner| {
+            let fields = prop::collection::btree_map(text, inner.clone(), 0..4);
+            prop_oneof![
+                prop::collection::vec(inner, 0..4).prop_map(Value::from),
+                fields.prop_map(|it| json!(it))
+            ]
+        })
+    }
+
+    /// The same rewriting on a tree.
+    fn expected(value: &Value, nulls: Nulls) -> Value {
+        match value {
+            Value::Array(items) => items.iter().map(|item| expected(item, nulls)).collect(),
+            Value::Object(fields) => {
+                let kept = fields.iter().filter(|(_, it)| nulls == Nulls::Keep || !it.is_null());
+                kept.map(|(name, it)| (name.clone(), expected(it, nulls))).collect()
+            }
+            other => other
+                .as_f64()
+                .filter(|it| it.fract() == 0.0)
+                .map_or(other.clone(), |it| json!(it as i64)),
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn only_nulls_of_fields_and_empty_fractions_go(value in value(), nulls in any::<bool>()) {
+            let nulls = if nulls { Nulls::Keep } else { Nulls::Drop };
+            for text in [format!("{value}"), format!("{value:#}")] {
+                let read: Value = serde_json::from_str(&rewritten(&text, nulls)).unwrap();
+                prop_assert_eq!(read, expected(&value, nulls));
+            }
+        }
+    }
+
+    #[test]
+    fn exponents_are_whole_too_but_grow_no_body() {
+        assert_eq!(
+            rewritten("[3e2, 1.2096E7, 1e15, 1e400, 0.5]", Nulls::Drop),
+            "[300,12096000,1e15,1e400,0.5]"
+        );
+    }
+}

@@ -1,0 +1,228 @@
+//! Redrive: dead letters go back to where they died. Those that are still there become ready again; those that
+//! a link has moved into a dead-letter queue are moved back.
+
+use super::Messaging;
+use super::browse::whole;
+use super::requeue::successor;
+use super::sources::{Reading, Source};
+use crate::base::limits::{OPERATION_TIME, RECEIVE_BYTES_MAX, REDRIVE_BATCH_MAX};
+use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
+use crate::protocol::record::{Ending, Right};
+use crate::protocol::stream::Standing;
+use crate::replication::operations::browse::{Browse, Seen};
+use crate::replication::operations::send::Outgoing;
+use crate::replication::operations::settle::Settled;
+use futures_util::future::join_all;
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// Messages of a dead-letter queue that are read and moved at once.
+const PAGE: usize = 100;
+
+/// Which dead letters go back.
+#[derive(Clone, Debug)]
+pub enum Letters {
+    /// The oldest, so many at most.
+    Oldest(i32),
+    /// Those with these ids.
+    Named(Vec<String>),
+}
+
+/// What a redrive did.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Redriven {
+    /// Messages that are ready again.
+    pub moved: i64,
+    /// Dead letters that a further redrive may bring back.
+    pub remaining: i64,
+    /// Messages that were looked at and stay: they never died, or their origin takes none.
+    pub skipped: i64,
+}
+
+impl Messaging {
+    /// Brings dead letters back to the queue or subscription in which they died.
+    ///
+    /// # Errors
+    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, those of a send.
+    pub async fn redrive(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+        letters: Letters,
+    ) -> BrokerResult<Redriven> {
+        let reading = self.reading(by, source, Right::Manage).await?;
+        let mut done = Redriven::default();
+        let ended = match letters {
+            Letters::Oldest(max) => {
+                let max = usize::try_from(max).unwrap_or(0).clamp(1, REDRIVE_BATCH_MAX);
+                self.redrive_oldest(by, &reading, max, &mut done).await
+            }
+            Letters::Named(ids) => self.redrive_named(by, source, &ids, &mut done).await,
+        };
+        match ended {
+            Err(refusal) if done.moved == 0 => return Err(refusal),
+            // The next redrive meets the obstacle first, and tells of it.
+            Err(_) => done.remaining = done.remaining.max(1),
+            // No majority confirmed any of them. An error stops clients that repeat the call until none
+            // remains.
+            Ok(()) if done.moved == 0 && done.remaining > 0 => {
+                return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
+            }
+            Ok(()) => {}
+        }
+        let detail = format!("messages={}", done.moved);
+        by.note("redrive", (reading.address.kind(), &reading.address.to_string()), &detail);
+        Ok(done)
+    }
+
+    async fn redrive_oldest(
+        &self,
+        by: &Caller,
+        from: &Reading,
+        max: usize,
+        done: &mut Redriven,
+    ) -> BrokerResult<()> {
+        // Half of the time is left for the last page, and for the answer.
+        let ends = Instant::now() + OPERATION_TIME / 2;
+        let redriving = self.operations.redrive(&from.stream, from.reader, max);
+        let in_place = self.or_refusal(&from.address, redriving.await).await?;
+        (done.moved, done.remaining) = (whole(in_place.moved), whole(in_place.remaining));
+        let room = |done: &Redriven| max.saturating_sub(done.moved as usize);
+        let mut browse = Browse {
+            state: Some(Standing::Ready),
+            after: None,
+            limit: PAGE,
+            bytes_max: RECEIVE_BYTES_MAX,
+        };
+        while from.is_queue() {
+            let looking =
+                self.operations.browse(&from.stream, from.reader, browse, from.retention_ms);
+            let page = self.or_refusal(&from.address, looking.await).await?;
+            let _memory = self.charge(by, page.items.iter().map(|seen| &seen.content))?;
+            let left = self.send_back(by, from, page.items, room(done), done).await?;
+            if left > 0 || (page.next.is_some() && Instant::now() >= ends) {
+                let counting = self.operations.stats(&from.stream, from.reader);
+                let counted = self.or_refusal(&from.address, counting.await).await?;
+                let ready = self.shown(counted, &from.stream).ready;
+                done.remaining += (ready - done.skipped).max(1);
+                break;
+            }
+            let Some(next) = page.next else { break };
+            browse.after = Some(next);
+        }
+        Ok(())
+    }
+
+    async fn redrive_named(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+        ids: &[String],
+        done: &mut Redriven,
+    ) -> BrokerResult<()> {
+        for id in ids {
+            let (from, id) = self.reading_with(by, source, Right::Manage, id).await?;
+            let finding = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
+            match self.or_refusal(&from.address, finding.await).await? {
+                Some(seen) if seen.standing == Standing::Dead => {
+                    match self.operations.redrive_at(&from.stream, from.reader, seen.place).await {
+                        Settled::Done => done.moved += 1,
+                        Settled::Lost => done.skipped += 1,
+                        Settled::Refused(_) | Settled::Unknown => done.remaining += 1,
+                    }
+                }
+                Some(seen) if seen.standing == Standing::Ready => {
+                    self.send_back(by, &from, vec![seen], 1, done).await?;
+                }
+                _ => done.skipped += 1,
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves up to `max` messages of a dead-letter queue back to where they died. Returns how many more of them
+    /// could go back.
+    async fn send_back(
+        &self,
+        by: &Caller,
+        from: &Reading,
+        messages: Vec<Seen>,
+        max: usize,
+        done: &mut Redriven,
+    ) -> BrokerResult<usize> {
+        let mut origins: BTreeMap<&str, Option<Reading>> = BTreeMap::new();
+        for died in messages.iter().filter_map(|seen| seen.content.died.as_ref()) {
+            if !origins.contains_key(died.place.as_str()) {
+                origins.insert(&died.place, self.origin(by, from, &died.place).await?);
+            }
+        }
+        // Messages of one group go one after the other, so that they keep their order; all others go at once.
+        let mut lanes: BTreeMap<Result<&str, usize>, Vec<(&Seen, &Reading)>> = BTreeMap::new();
+        let mut found = 0;
+        for seen in &messages {
+            match seen.content.died.as_ref().and_then(|died| origins[died.place.as_str()].as_ref())
+            {
+                None if found <= max => done.skipped += 1,
+                None => {}
+                Some(origin) => {
+                    if found < max {
+                        lanes
+                            .entry(seen.content.group.as_deref().ok_or(found))
+                            .or_default()
+                            .push((seen, origin));
+                    }
+                    found += 1;
+                }
+            }
+        }
+        let lanes = join_all(lanes.into_values().map(|lane| self.send_in_order(from, lane))).await;
+        done.moved += lanes.iter().map(|(moved, _)| moved).sum::<i64>();
+        lanes.into_iter().try_for_each(|(_, ended)| ended).map(|()| found.saturating_sub(max))
+    }
+
+    /// Moves messages back until one meets an obstacle. Returns how many were moved, and the obstacle.
+    async fn send_in_order(
+        &self,
+        from: &Reading,
+        lane: Vec<(&Seen, &Reading)>,
+    ) -> (i64, BrokerResult<()>) {
+        let mut moved = 0;
+        for (seen, to) in lane {
+            let only_for = (!to.is_queue()).then_some(to.reader);
+            let mut message = Outgoing { only_for, ..successor(from, seen, &to.stream) };
+            message.content.died = None;
+            if let Err(refusal) =
+                Box::pin(self.requeue(from, seen, (&to.stream, &to.address), message)).await
+            {
+                return (moved, Err(refusal));
+            }
+            moved += 1;
+        }
+        (moved, Ok(()))
+    }
+
+    /// The queue or subscription in which a message of the dead-letter queue `from` died; `None`: it is gone,
+    /// drains, has another owner by now, or the caller may not send there.
+    async fn origin(
+        &self,
+        by: &Caller,
+        from: &Reading,
+        place: &str,
+    ) -> BrokerResult<Option<Reading>> {
+        let (source, right) = match place.split_once('/') {
+            Some((topic, name)) => (Source::Subscription { topic, name }, Right::Manage),
+            None => (Source::Queue(place), Right::Send),
+        };
+        let origin = match self.reading(by, source, right).await {
+            Ok(origin) => origin,
+            Err(refusal @ (Refusal::NotEnoughReplicas { .. } | Refusal::Overloaded { .. })) => {
+                return Err(refusal);
+            }
+            Err(_) => return Ok(None),
+        };
+        let record = self.catalog.stream_by_generation(origin.stream.generation);
+        let drains = record
+            .is_some_and(|(_, it)| it.queue().is_some_and(|queue| queue.ending != Ending::No));
+        Ok((origin.owner == from.owner && !origin.is_suspended && !drains).then_some(origin))
+    }
+}
