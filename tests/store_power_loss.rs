@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tertulia::base::seams::{BlockFile, SystemSpawn};
 use tertulia::store::{
-    OpenError, OpenStore, ReadError, Refused, RowOp, Store, StoreClosed, StoreOptions, Table,
+    NoRoom, OpenError, OpenStore, ReadError, RowOp, Store, StoreClosed, StoreOptions, Table,
     Ticket, WriteClass,
 };
 
@@ -35,7 +35,7 @@ fn start(open: OpenStore, last_commit: u64, reserve_bytes: u64) -> Store {
     open.start(&SystemSpawn, StoreOptions { reserve_bytes, stamp: Arc::new(stamp) }, last_commit)
 }
 
-fn submit(store: &Store, class: WriteClass, ops: Vec<RowOp>) -> Result<Ticket, Refused> {
+fn submit(store: &Store, class: WriteClass, ops: Vec<RowOp>) -> Result<Ticket, NoRoom> {
     let bytes = ops.iter().map(RowOp::bytes).sum();
     Ok(store.submit(store.admit(class, bytes)?, ops))
 }
@@ -303,7 +303,7 @@ async fn r9_a_full_disk_refuses_growth_and_takes_settles() {
         rows += 1;
         assert!(rows < 2000, "growth is never refused");
     };
-    assert_eq!(refused, Refused::DiskFull);
+    assert_eq!(refused, NoRoom::DiskFull);
     let left = disk.free_bytes().unwrap();
     for n in 0..rows {
         let ops = vec![

@@ -594,6 +594,38 @@ fn the_house_is_tidy() {
     assert!(said.is_empty(), "{} breaches\n{}", said.len(), said.join("\n"));
 }
 
+/// A name must have one meaning. Only the types that spell a value for the API, the command line
+/// and the client may have the name of the type whose value they spell.
+#[test]
+fn no_two_types_have_one_name() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut files = Vec::new();
+    source_files(&root, &mut files);
+    let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for file in files {
+        let name = file.strip_prefix(&root).unwrap().to_str().unwrap().to_owned();
+        let spells = ["api/dto/", "cli/", "client/"].iter().any(|room| name.starts_with(room));
+        if spells || name.contains("test") {
+            continue;
+        }
+        let text = std::fs::read_to_string(&file).unwrap();
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        for line in code.lines().filter(|line| !line.starts_with([' ', '/'])) {
+            let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
+            if let (Some("struct" | "enum" | "trait" | "type"), Some(rest)) =
+                (words.next(), words.next())
+            {
+                let named = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
+                places.entry(named).or_default().push(name.clone());
+            }
+        }
+    }
+    println!("tidy: {} names of types", places.len());
+    assert!(places.len() > 100);
+    places.retain(|_, files| files.len() > 1);
+    assert!(places.is_empty(), "{places:#?}");
+}
+
 /// The marks that a text cites, as in `[R24]` or `[R42, F3]`.
 fn marks(text: &str) -> BTreeSet<String> {
     let is_mark = |word: &&str| {

@@ -28,9 +28,9 @@ const JSON: &str = "application/json";
 const FIELDS_BYTES: usize = 1_024;
 
 /// A request's body: checked against the schema and the bounds.
-pub struct Body<T>(pub T);
+pub struct JsonBody<T>(pub T);
 
-impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for Body<T> {
+impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for JsonBody<T> {
     const TYPES: &'static [ApiExtractorType] = &[ApiExtractorType::RequestObject];
     type ParamType = ();
     type ParamRawType = ();

@@ -1,10 +1,10 @@
 //! One request's surroundings: what every handler and extractor may ask for.
 
-use super::Shared;
-use super::legacy::{MomCall, Row};
+use super::ApiState;
+use super::legacy::{MomCall, MomOperation};
 use super::spec::operations::Operation;
 use crate::base::limits;
-use crate::broker::{Caller, Origin};
+use crate::broker::{Caller, RequestOrigin};
 use poem::{FromRequest, Request, RequestBody};
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// What is known of a request before its handler runs.
 pub struct Scope {
     /// The node's parts.
-    pub app: Arc<Shared>,
+    pub app: Arc<ApiState>,
     /// Names the request in answers and in the log.
     pub request_id: String,
     /// The row of the operations table, where the path and method have one.
@@ -36,7 +36,7 @@ pub struct Scope {
     /// The caller's name, once it is known; for the log.
     pub user: OnceLock<String>,
     /// When the answer is due.
-    pub deadline: Deadline,
+    pub deadline: AnswerDeadline,
 }
 
 /// A request's scope, as an extractor.
@@ -85,7 +85,7 @@ impl Scope {
     #[must_use]
     pub fn is_private(&self) -> bool {
         self.operation.is_some_and(Operation::is_private)
-            || self.mom_row().is_some_and(Row::is_private)
+            || self.mom_row().is_some_and(MomOperation::is_private)
     }
 
     /// Bytes of the request's body, at most; `None`: only the bound of the node applies.
@@ -103,17 +103,17 @@ impl Scope {
     #[must_use]
     pub fn is_about_messages(&self) -> bool {
         self.operation.is_some_and(|row| row.tag == "messages")
-            || self.mom_row().is_some_and(Row::is_about_messages)
+            || self.mom_row().is_some_and(MomOperation::is_about_messages)
     }
 
-    fn mom_row(&self) -> Option<&'static Row> {
+    fn mom_row(&self) -> Option<&'static MomOperation> {
         self.mom.and_then(|call| call.row)
     }
 
     /// Where the request comes from, as the broker knows it.
     #[must_use]
-    pub fn origin(&self) -> Origin {
-        Origin {
+    pub fn origin(&self) -> RequestOrigin {
+        RequestOrigin {
             address: self.address,
             request_id: self.request_id.as_str().into(),
             is_local: self.is_local,
@@ -128,21 +128,21 @@ impl<'a> FromRequest<'a> for Here {
 }
 
 /// When an answer is due [R54]: moved while a body arrives and by a wait for messages.
-pub struct Deadline {
+pub struct AnswerDeadline {
     at: Mutex<Instant>,
     moved: Notify,
 }
 
-impl Default for Deadline {
+impl Default for AnswerDeadline {
     /// The client's line decides how long a body takes: the operation's own time begins when it is
-    /// here, with [`Deadline::set`].
+    /// here, with [`AnswerDeadline::set`].
     fn default() -> Self {
         let at = Instant::now() + limits::BODY_TIME + limits::OPERATION_TIME;
         Self { at: Mutex::new(at), moved: Notify::new() }
     }
 }
 
-impl Deadline {
+impl AnswerDeadline {
     /// Grants this long from now.
     pub fn set(&self, from_now: Duration) {
         *self.at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + from_now;

@@ -2,7 +2,7 @@
 
 use super::context::Here;
 use super::problem::Problem;
-use super::spec::routes::{self, Route};
+use super::spec::routes::{self, MatchedPath};
 use super::{CONNECT, codes, site};
 use poem::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -51,7 +51,7 @@ pub fn refusal(request: &Request, here: &Here) -> Option<Problem> {
 pub fn preflight(
     origin: Option<&HeaderValue>,
     request: &Request,
-    route: Option<Route>,
+    route: Option<MatchedPath>,
 ) -> Option<Response> {
     origin?;
     let asks = request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD);

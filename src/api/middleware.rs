@@ -5,13 +5,13 @@
 use super::admission;
 use super::client_address::client_address;
 use super::codes;
-use super::context::{Deadline, Here, Scope};
+use super::context::{AnswerDeadline, Here, Scope};
 use super::cors;
 use super::legacy::{self, MomCall};
 use super::problem::{self, Problem};
 use super::spec::operations::Operation;
-use super::spec::routes::{self, Route};
-use super::{Shared, site, spec};
+use super::spec::routes::{self, MatchedPath};
+use super::{ApiState, site, spec};
 use crate::base::ids::RequesterId;
 use crate::base::limits::PARAMETERS_MAX;
 use crate::base::memory::Reservation;
@@ -47,7 +47,7 @@ pub struct Front<E> {
     /// What lies behind.
     pub inner: E,
     /// The node's parts.
-    pub app: Arc<Shared>,
+    pub app: Arc<ApiState>,
 }
 
 impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
@@ -88,7 +88,7 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
 }
 
 impl<E: Endpoint<Output = Response>> Front<E> {
-    fn scope(&self, request: &Request, route: Option<Route>) -> Scope {
+    fn scope(&self, request: &Request, route: Option<MatchedPath>) -> Scope {
         let is_read = request.uri().query().is_some() && !has_too_many_parameters(request);
         let query = is_read.then(|| request.params().unwrap_or_default());
         let peer = match request.remote_addr().0 {
@@ -108,7 +108,7 @@ impl<E: Endpoint<Output = Response>> Front<E> {
             is_local: site::is_local_only(request),
             admitted: OnceLock::new(),
             user: OnceLock::new(),
-            deadline: Deadline::default(),
+            deadline: AnswerDeadline::default(),
         }
     }
 
@@ -117,7 +117,7 @@ impl<E: Endpoint<Output = Response>> Front<E> {
         &self,
         mut request: Request,
         here: &Here,
-        route: Option<Route>,
+        route: Option<MatchedPath>,
         held: &mut Option<Reservation>,
     ) -> Response {
         if let Some(problem) = unfit(&request, here, route) {
@@ -160,7 +160,7 @@ impl<E: Endpoint<Output = Response>> Front<E> {
 }
 
 /// What is wrong with a request whatever its operation is.
-fn unfit(request: &Request, here: &Here, route: Option<Route>) -> Option<Problem> {
+fn unfit(request: &Request, here: &Here, route: Option<MatchedPath>) -> Option<Problem> {
     if let Some(refused) = request.data::<HeadRefused>() {
         return Some(problem::head_refused(*refused));
     }
@@ -188,7 +188,7 @@ pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
 }
 
 /// What is wrong with a path that cannot name anything: an empty segment, or one that is no text.
-fn misspelt(path: &str, route: Option<Route>) -> Option<Problem> {
+fn misspelt(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
     let bad = path.split('/').position(|segment| !is_text(segment));
     if bad.is_none() && !path.contains("//") {
         return None;
@@ -270,7 +270,7 @@ fn panic_text(panic: &(dyn Any + Send)) -> &str {
 }
 
 /// A problem as it leaves. One that its operation's row does not have is a mistake of ours.
-fn settle(problem: Problem, here: &Here, route: Option<Route>) -> Response {
+fn settle(problem: Problem, here: &Here, route: Option<MatchedPath>) -> Response {
     if let Some(row) = here.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
             row.expects(&problem.code),
@@ -283,7 +283,7 @@ fn settle(problem: Problem, here: &Here, route: Option<Route>) -> Response {
 }
 
 /// The problem as an answer to this request.
-fn respond(mut problem: Problem, here: &Here, route: Option<Route>) -> Response {
+fn respond(mut problem: Problem, here: &Here, route: Option<MatchedPath>) -> Response {
     problem.request_id.clone_from(&here.request_id);
     problem.node.clone_from(&here.app.node);
     let mut response = problem.respond();
@@ -300,7 +300,7 @@ fn respond(mut problem: Problem, here: &Here, route: Option<Route>) -> Response 
 }
 
 /// A success passes; a bare status that some part of the framework made becomes a problem.
-fn check_success(response: Response, here: &Here, route: Option<Route>) -> Response {
+fn check_success(response: Response, here: &Here, route: Option<MatchedPath>) -> Response {
     let status = response.status();
     if here.mom.is_some() {
         return response;
@@ -340,7 +340,7 @@ fn finish(response: &mut Response, here: &Here, origin: Option<HeaderValue>, is_
 /// Counts and logs. The template only: paths hold receipts.
 fn observe(
     method: &Method,
-    route: Option<Route>,
+    route: Option<MatchedPath>,
     here: &Here,
     status: StatusCode,
     started: Instant,

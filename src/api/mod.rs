@@ -81,7 +81,7 @@ pub struct Api {
 }
 
 /// What the API is made of, as requests share it.
-pub struct Shared {
+pub struct ApiState {
     /// Answers everything.
     pub broker: Arc<Broker>,
     /// This node's name in problems.
@@ -125,9 +125,9 @@ pub fn endpoint_behind(
     let others = legacy::routes(docs::routes(Route::new()))
         .at(CONNECT, get(make(push::websocket::connect)))
         .nest("/", api.clone());
-    let routes = Routes { api, others, index: docs::index().map_to_response().boxed() }.boxed();
+    let routes = Router { api, others, index: docs::index().map_to_response().boxed() }.boxed();
     let memory = app.broker.memory.clone();
-    let app = Shared {
+    let app = ApiState {
         broker: app.broker,
         node: app.node.to_string(),
         ready: app.ready,
@@ -152,14 +152,14 @@ const CONNECT: &str = "/v1/connect";
 
 /// All routes. Those of messages are asked for thousands of times a second: they are looked up in the
 /// API's own table alone.
-struct Routes {
+struct Router {
     api: Arc<BoxEndpoint<'static, Response>>,
     others: Route,
     /// The page at `/`. In `others` the API that is nested there would take its place.
     index: BoxEndpoint<'static, Response>,
 }
 
-impl Endpoint for Routes {
+impl Endpoint for Router {
     type Output = Response;
 
     async fn call(&self, request: Request) -> poem::Result<Response> {

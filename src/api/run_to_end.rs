@@ -18,20 +18,20 @@ const END_WITH_CLIENT: [&str; 2] = ["receive_messages", "receive_subscription_me
 pub struct RunToEnd(pub Arc<dyn Spawn>);
 
 impl<E: Endpoint<Output = Response> + 'static> Middleware<E> for RunToEnd {
-    type Output = Running<E>;
+    type Output = RunsToEnd<E>;
 
     fn transform(&self, inner: E) -> Self::Output {
-        Running { inner: Arc::new(inner), spawn: self.0.clone() }
+        RunsToEnd { inner: Arc::new(inner), spawn: self.0.clone() }
     }
 }
 
 /// An endpoint behind [`RunToEnd`].
-pub struct Running<E> {
+pub struct RunsToEnd<E> {
     inner: Arc<E>,
     spawn: Arc<dyn Spawn>,
 }
 
-impl<E: Endpoint<Output = Response> + 'static> Endpoint for Running<E> {
+impl<E: Endpoint<Output = Response> + 'static> Endpoint for RunsToEnd<E> {
     type Output = Response;
 
     async fn call(&self, request: Request) -> poem::Result<Response> {

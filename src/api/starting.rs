@@ -35,7 +35,7 @@ impl Starting {
     /// What is served from the beginning on.
     #[must_use]
     pub fn app(self: &Arc<Self>) -> App {
-        App::from(Stage(self.clone()).boxed())
+        App::from(StartingEndpoint(self.clone()).boxed())
     }
 
     /// Lets the API through from now on.
@@ -76,9 +76,9 @@ impl Starting {
     }
 }
 
-struct Stage(Arc<Starting>);
+struct StartingEndpoint(Arc<Starting>);
 
-impl Endpoint for Stage {
+impl Endpoint for StartingEndpoint {
     type Output = Response;
 
     async fn call(&self, request: Request) -> poem::Result<Response> {

@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 
 /// The connections of one listener. Clones are the same table.
 #[derive(Clone)]
-pub struct Connections(Arc<Mutex<Table>>);
+pub struct Connections(Arc<Mutex<ConnectionTable>>);
 
-struct Table {
+struct ConnectionTable {
     capacity: usize,
     /// How many connections `by_network` holds.
     count: usize,
@@ -54,11 +54,11 @@ impl Connections {
     /// A table for so many connections.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        let table = Table { capacity, count: 0, last: 0, by_network: BTreeMap::new() };
+        let table = ConnectionTable { capacity, count: 0, last: 0, by_network: BTreeMap::new() };
         Self(Arc::new(Mutex::new(table)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, ConnectionTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -83,7 +83,7 @@ impl Connections {
     }
 }
 
-impl Table {
+impl ConnectionTable {
     /// Ends the connection of a network that has been idle longest; `None`: all of them are busy.
     fn evict_from(&mut self, network: IpAddr) -> Option<()> {
         let open = self.by_network.get(&network)?.iter();

@@ -10,13 +10,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A byte stream between two ends.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// Accepts byte streams.
 pub trait Listener: Send + Sync {
     /// The next stream and its far end's address.
-    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>>;
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>>;
     /// Where it listens.
     fn local_addr(&self) -> SocketAddr;
 }
@@ -55,7 +55,7 @@ pub trait Net: Send + Sync {
         None
     }
     /// Opens a byte stream to an address.
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn ByteStream>>>;
     /// Listens at an address.
     fn bind(&self, at: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 }
@@ -147,7 +147,7 @@ struct SystemListener {
 }
 
 impl Listener for SystemListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
         Box::pin(async {
             let (tcp, far) = self.inner.accept().await?;
             tcp.set_nodelay(true)?;
@@ -155,7 +155,7 @@ impl Listener for SystemListener {
             // leases of its event stream would be renewed for as long.
             let unacknowledged_ms = super::limits::BODY_TIME.as_millis() as u32;
             rustix::net::sockopt::set_tcp_user_timeout(&tcp, unacknowledged_ms)?;
-            Ok((Box::new(tcp) as Box<dyn Stream>, far))
+            Ok((Box::new(tcp) as Box<dyn ByteStream>, far))
         })
     }
 
@@ -204,11 +204,11 @@ impl Net for SystemNet {
         Some(socket.local_addr().ok()?.ip())
     }
 
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn ByteStream>>> {
         Box::pin(async move {
             let tcp = tokio::net::TcpStream::connect(to).await?;
             tcp.set_nodelay(true)?;
-            Ok(Box::new(tcp) as Box<dyn Stream>)
+            Ok(Box::new(tcp) as Box<dyn ByteStream>)
         })
     }
 

@@ -18,7 +18,7 @@ pub const SIZE_BYTES_MIN: usize = TIME.end;
 pub const PRODUCERS_MAX: usize = 10_000;
 
 /// The body of a send: as JSON prepared once, in which only digits change.
-pub struct Template {
+pub struct BodyTemplate {
     json: Vec<u8>,
     /// Where the text of the first message begins.
     first: usize,
@@ -33,7 +33,7 @@ pub fn run_name(random: u32) -> String {
     format!("{random:08x}")
 }
 
-impl Template {
+impl BodyTemplate {
     /// A send of `batch` messages of `size_bytes` (at least [`SIZE_BYTES_MIN`]) of a producer.
     #[must_use]
     pub fn new(run: &str, producer: usize, batch: usize, size_bytes: usize) -> Self {
@@ -102,7 +102,7 @@ mod tests {
             first_seq in 0..999_999_000_000u64, due_ns in 0..9_999_999_999_999_999u64,
         ) {
             let run = run_name(0xab);
-            let mut template = Template::new(&run, producer, batch, size);
+            let mut template = BodyTemplate::new(&run, producer, batch, size);
             template.fill(7, 7);
             let json: serde_json::Value =
                 serde_json::from_slice(template.fill(first_seq, due_ns)).unwrap();

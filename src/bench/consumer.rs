@@ -1,8 +1,8 @@
 //! A receiver: one connection, receive and acknowledge in turn.
 
 use super::body::{message_name, parse};
-use super::exchange::{PAUSE, Purpose, Run, ask, kind};
-use super::history::{Op, Span};
+use super::exchange::{PAUSE, RequestKind, Run, ask, kind};
+use super::history::{HistoryOp, Span};
 use super::ledger::{Arrival, MessageNumber};
 use crate::client::{Authorization, Call, ClientAnswer, Connection, Failure, REQUEST_TIME};
 use bytes::Bytes;
@@ -19,13 +19,13 @@ const WAIT_SECONDS: u64 = 5;
 const NAME_CHARS_MAX: usize = 64;
 
 #[derive(Deserialize)]
-struct Received<'a> {
+struct ReceiveAnswer<'a> {
     #[serde(borrow)]
-    messages: Vec<Message<'a>>,
+    messages: Vec<BenchMessage<'a>>,
 }
 
 #[derive(Deserialize)]
-struct Message<'a> {
+struct BenchMessage<'a> {
     /// Empty for one of bytes: that is none of ours.
     #[serde(borrow, default)]
     body: Cow<'a, str>,
@@ -34,7 +34,7 @@ struct Message<'a> {
 }
 
 #[derive(Deserialize)]
-struct Settled<'a> {
+struct AckAnswer<'a> {
     #[serde(borrow)]
     results: Vec<SettledItem<'a>>,
 }
@@ -64,17 +64,17 @@ pub(super) async fn consume(
         let reply = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            reply = ask(&run, &mut connection, Purpose::Receive, request, time) => reply,
+            reply = ask(&run, &mut connection, RequestKind::Receive, request, time) => reply,
         };
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
         let received = match &reply {
             Ok(answer) if answer.status == 200 => {
-                serde_json::from_slice::<Received<'_>>(&answer.body).ok()
+                serde_json::from_slice::<ReceiveAnswer<'_>>(&answer.body).ok()
             }
             _ => None,
         };
         let Some(received) = received else {
-            run.tally().error(kind(Purpose::Receive, &reply), 1);
+            run.tally().error(kind(RequestKind::Receive, &reply), 1);
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return,
                 () = tokio::time::sleep(PAUSE) => continue,
@@ -89,7 +89,7 @@ pub(super) async fn consume(
 
 /// Enters what was received; returns what is to be acknowledged: numbers and receipts. What nobody
 /// of this run sent is left alone.
-fn take<'a>(run: &Run, span: Span, messages: &[Message<'a>]) -> Vec<(MessageNumber, &'a str)> {
+fn take<'a>(run: &Run, span: Span, messages: &[BenchMessage<'a>]) -> Vec<(MessageNumber, &'a str)> {
     let mut ours = Vec::with_capacity(messages.len());
     let mut tally = run.tally();
     for message in messages {
@@ -115,7 +115,7 @@ fn take<'a>(run: &Run, span: Span, messages: &[Message<'a>]) -> Vec<(MessageNumb
             Some((number, _)) => message_name(&run.name, number),
             None => message.body.chars().take(NAME_CHARS_MAX).collect(),
         };
-        (Op::Receive(message.fence), name)
+        (HistoryOp::Receive(message.fence), name)
     });
     run.history.note(span, ops);
     ours
@@ -132,7 +132,7 @@ async fn settle(
         [(_, receipt)] => {
             let path = format!("{}/leases/{receipt}", run.queue_path);
             let request = Call::new(Method::DELETE, &path, Bytes::new());
-            ask(run, connection, Purpose::Ack, request, REQUEST_TIME).await
+            ask(run, connection, RequestKind::Ack, request, REQUEST_TIME).await
         }
         _ => {
             // Receipts are base64url: they need no escaping.
@@ -140,7 +140,7 @@ async fn settle(
             let body = Bytes::from(format!("{{\"ack\":[\"{}\"]}}", receipts.join("\",\"")));
             let path = format!("{}/settlements", run.queue_path);
             let request = Call::new(Method::POST, &path, body);
-            ask(run, connection, Purpose::Ack, request, REQUEST_TIME).await
+            ask(run, connection, RequestKind::Ack, request, REQUEST_TIME).await
         }
     };
     let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
@@ -150,14 +150,14 @@ async fn settle(
         match *word {
             "done" => tally.acked += 1,
             "lost" => tally.error("ack lease-lost", 1),
-            _ => tally.error(kind(Purpose::Ack, &reply), 1),
+            _ => tally.error(kind(RequestKind::Ack, &reply), 1),
         }
     }
     drop(tally);
     let ops = ours
         .iter()
         .zip(words)
-        .map(|((number, _), word)| (Op::Ack(word), message_name(&run.name, *number)));
+        .map(|((number, _), word)| (HistoryOp::Ack(word), message_name(&run.name, *number)));
     run.history.note(span, ops);
 }
 
@@ -167,7 +167,7 @@ fn verdicts(reply: &Result<ClientAnswer, Failure>, count: usize) -> Vec<&'static
         Ok(answer) if answer.status == 204 && count == 1 => vec!["done"],
         Ok(answer) if answer.status == 409 && count == 1 => vec!["lost"],
         Ok(answer) if answer.status == 200 => {
-            match serde_json::from_slice::<Settled<'_>>(&answer.body) {
+            match serde_json::from_slice::<AckAnswer<'_>>(&answer.body) {
                 Ok(settled) if settled.results.len() == count => {
                     let word = |item: &SettledItem<'_>| match item.status {
                         "done" => "done",
@@ -210,7 +210,7 @@ mod tests {
     fn a_receive_is_read_by_reference() {
         let text = "{\"messages\":[{\"id\":\"x\",\"receipt\":\"r\",\"body\":\"b\",\"fence\":4,\
                     \"attributes\":{}},{\"receipt\":\"s\",\"body_base64\":\"AA==\",\"fence\":1}]}";
-        let received: Received<'_> = serde_json::from_str(text).unwrap();
+        let received: ReceiveAnswer<'_> = serde_json::from_str(text).unwrap();
         assert!(matches!(received.messages[0].body, Cow::Borrowed("b")));
         assert_eq!((received.messages[0].receipt, received.messages[0].fence), ("r", 4));
         assert_eq!(received.messages[1].body, "");

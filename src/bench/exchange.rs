@@ -2,7 +2,7 @@
 
 use super::histogram::Histogram;
 use super::history::History;
-use super::ledger::Ledger;
+use super::ledger::MessageLedger;
 use super::pace::RunClock;
 use super::plan::Plan;
 use crate::client::{Call, Client, ClientAnswer, Connection, Failure, Problem, pause};
@@ -20,7 +20,7 @@ const GRACE_NS: u64 = 5_000_000_000;
 
 /// Counts and times that all tasks add to.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct Measurements {
     /// Time from when a send was due to its answer, for sends that stored something.
     pub send: Histogram,
     /// Time from when a message's send was due to its first receipt by a consumer.
@@ -47,7 +47,7 @@ pub(super) struct Tally {
     pub last_received_ns: u64,
 }
 
-impl Tally {
+impl Measurements {
     /// Counts errors of a kind.
     pub fn error(&mut self, kind: impl Into<String>, count: u64) {
         *self.errors.entry(kind.into()).or_default() += count;
@@ -63,15 +63,15 @@ pub(super) struct Run {
     pub queue_path: String,
     pub client: Arc<Client>,
     pub clock: RunClock,
-    pub ledger: Ledger,
+    pub ledger: MessageLedger,
     pub history: History,
     /// When sending ends. Moves only to earlier.
     pub end_ns: AtomicU64,
-    pub tally: Mutex<Tally>,
+    pub tally: Mutex<Measurements>,
 }
 
 impl Run {
-    pub fn tally(&self) -> MutexGuard<'_, Tally> {
+    pub fn tally(&self) -> MutexGuard<'_, Measurements> {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -82,7 +82,7 @@ impl Run {
 
 /// What a request is for, as far as its retries go.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum RequestKind {
     /// May be made again only if it had no effect.
     Send,
     /// Likewise; what a lost answer leased comes back by itself.
@@ -91,7 +91,7 @@ pub(super) enum Purpose {
     Ack,
 }
 
-impl Purpose {
+impl RequestKind {
     /// Its word in reports.
     pub fn word(self) -> &'static str {
         match self {
@@ -103,7 +103,7 @@ impl Purpose {
 }
 
 /// The kind of an error answer, like `send 503 overloaded`.
-pub(super) fn kind(purpose: Purpose, reply: &Result<ClientAnswer, Failure>) -> String {
+pub(super) fn kind(purpose: RequestKind, reply: &Result<ClientAnswer, Failure>) -> String {
     let word = purpose.word();
     match reply {
         Ok(answer) => format!("{word} {} {}", answer.status, Problem::of(answer).code),
@@ -115,7 +115,7 @@ pub(super) fn kind(purpose: Purpose, reply: &Result<ClientAnswer, Failure>) -> S
 pub(super) async fn ask(
     run: &Run,
     connection: &mut Connection,
-    purpose: Purpose,
+    purpose: RequestKind,
     call: Call<'_>,
     time: Duration,
 ) -> Result<ClientAnswer, Failure> {
@@ -123,8 +123,8 @@ pub(super) async fn ask(
     loop {
         tries += 1;
         let reply = connection.call(&call, time).await;
-        let Some(pause) = pause(&reply, purpose == Purpose::Ack) else { return reply };
-        let late = purpose == Purpose::Send && run.clock.now_ns() > run.end_ns() + GRACE_NS;
+        let Some(pause) = pause(&reply, purpose == RequestKind::Ack) else { return reply };
+        let late = purpose == RequestKind::Send && run.clock.now_ns() > run.end_ns() + GRACE_NS;
         if tries == TRIES_MAX || late {
             return reply;
         }

@@ -19,7 +19,7 @@ use std::sync::{Mutex, PoisonError};
 
 /// Something a client did.
 #[derive(Clone, Copy, Debug)]
-pub enum Op {
+pub enum HistoryOp {
     /// A send, with its outcome's word.
     Send(&'static str),
     /// A delivery, with its fence.
@@ -58,7 +58,7 @@ impl History {
 
     /// Writes what was done with each of the messages in one go. The names are made only if they
     /// are written.
-    pub fn note(&self, span: Span, ops: impl Iterator<Item = (Op, String)>) {
+    pub fn note(&self, span: Span, ops: impl Iterator<Item = (HistoryOp, String)>) {
         let Some(sink) = &self.0 else { return };
         let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);
         let Sink { out, failed, line } = &mut *sink;
@@ -86,11 +86,11 @@ impl History {
     }
 }
 
-fn put(line: &mut String, span: Span, op: Op, message: &str) {
+fn put(line: &mut String, span: Span, op: HistoryOp, message: &str) {
     let (word, outcome) = match op {
-        Op::Send(outcome) => ("send", outcome),
-        Op::Receive(_) => ("receive", "delivered"),
-        Op::Ack(outcome) => ("ack", outcome),
+        HistoryOp::Send(outcome) => ("send", outcome),
+        HistoryOp::Receive(_) => ("receive", "delivered"),
+        HistoryOp::Ack(outcome) => ("ack", outcome),
     };
     let Span { process, invoked_ns, returned_ns } = span;
     let message = serde_json::Value::from(message);
@@ -100,7 +100,7 @@ fn put(line: &mut String, span: Span, op: Op, message: &str) {
         "{{\"op\":\"{word}\",\"process\":{process},\"invoked_ns\":{invoked_ns},\
          \"returned_ns\":{returned_ns},\"message\":{message},\"outcome\":\"{outcome}\""
     );
-    if let Op::Receive(fence) = op {
+    if let HistoryOp::Receive(fence) = op {
         let _ = write!(line, ",\"fence\":{fence}");
     }
     line.push_str("}\n");
@@ -114,9 +114,9 @@ mod tests {
     use std::sync::Arc;
 
     #[derive(Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<u8>>>);
+    struct HistoryFile(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Kept {
+    impl Write for HistoryFile {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -127,10 +127,14 @@ mod tests {
 
     #[test]
     fn a_history_line_names_client_operation_and_time() {
-        let kept = Kept::default();
+        let kept = HistoryFile::default();
         let history = History::new(Some(Box::new(kept.clone())));
         let span = Span { process: 3, invoked_ns: 5, returned_ns: 8 };
-        let ops = [(Op::Send("stored"), "a"), (Op::Receive(2), "\"b\n"), (Op::Ack("done"), "c")];
+        let ops = [
+            (HistoryOp::Send("stored"), "a"),
+            (HistoryOp::Receive(2), "\"b\n"),
+            (HistoryOp::Ack("done"), "c"),
+        ];
         history.note(span, ops.into_iter().map(|(op, name)| (op, name.to_owned())));
         history.finish().unwrap();
         let text = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
@@ -159,7 +163,7 @@ mod tests {
         }
         let history = History::new(Some(Box::new(Full)));
         let span = Span { process: 0, invoked_ns: 0, returned_ns: 0 };
-        history.note(span, [(Op::Ack("done"), String::new())].into_iter());
+        history.note(span, [(HistoryOp::Ack("done"), String::new())].into_iter());
         assert_eq!(history.finish().unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 }

@@ -17,7 +17,7 @@ pub struct MessageNumber {
 
 /// What became of a send, as far as its answer says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum SendOutcome {
     /// On disk: it must come.
     Stored,
     /// Refused for certain: it must not come.
@@ -26,7 +26,7 @@ pub enum Outcome {
     Unknown,
 }
 
-impl Outcome {
+impl SendOutcome {
     /// Its word in a history.
     #[must_use]
     pub fn word(self) -> &'static str {
@@ -85,7 +85,7 @@ impl Bits {
 
 /// The messages of one producer. Invariant: every number in a set is below `attempted`.
 #[derive(Debug, Default)]
-struct Account {
+struct MessageHistory {
     attempted: u64,
     stored: Bits,
     refused: Bits,
@@ -113,15 +113,15 @@ pub struct Balance {
 
 /// The accounts of all producers: three bits a message.
 #[derive(Debug)]
-pub struct Ledger {
-    accounts: Vec<Mutex<Account>>,
+pub struct MessageLedger {
+    accounts: Vec<Mutex<MessageHistory>>,
     /// Stored and not received yet.
     missing: AtomicI64,
     /// Rung when nothing is missing any more.
     complete: Notify,
 }
 
-impl Ledger {
+impl MessageLedger {
     /// Empty accounts.
     #[must_use]
     pub fn new(producers: usize) -> Self {
@@ -129,7 +129,7 @@ impl Ledger {
         Self { accounts, missing: AtomicI64::new(0), complete: Notify::new() }
     }
 
-    fn account(&self, producer: usize) -> MutexGuard<'_, Account> {
+    fn account(&self, producer: usize) -> MutexGuard<'_, MessageHistory> {
         self.accounts[producer].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -143,18 +143,18 @@ impl Ledger {
     }
 
     /// Notes how a send ended.
-    pub fn sent(&self, number: MessageNumber, outcome: Outcome) {
+    pub fn sent(&self, number: MessageNumber, outcome: SendOutcome) {
         let mut account = self.account(number.producer);
         match outcome {
-            Outcome::Stored => {
+            SendOutcome::Stored => {
                 if account.stored.insert(number.seq) && !account.received.contains(number.seq) {
                     self.missing.fetch_add(1, Ordering::AcqRel);
                 }
             }
-            Outcome::NotStored => {
+            SendOutcome::NotStored => {
                 account.refused.insert(number.seq);
             }
-            Outcome::Unknown => {}
+            SendOutcome::Unknown => {}
         }
     }
 
@@ -222,7 +222,7 @@ mod tests {
     const PRODUCERS: usize = 3;
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum MessageEvent {
         Attempt {
             producer: usize,
             count: u64,
@@ -231,7 +231,7 @@ mod tests {
         Answer {
             producer: usize,
             seq: u64,
-            outcome: Outcome,
+            outcome: SendOutcome,
         },
         Arrive {
             producer: usize,
@@ -239,52 +239,51 @@ mod tests {
         },
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step() -> impl Strategy<Value = MessageEvent> {
         let outcome = prop_oneof![
-            4 => Just(Outcome::Stored),
-            1 => Just(Outcome::NotStored),
-            1 => Just(Outcome::Unknown)
+            4 => Just(SendOutcome::Stored),
+            1 => Just(SendOutcome::NotStored),
+            1 => Just(SendOutcome::Unknown)
         ];
         prop_oneof![
             (0..PRODUCERS, 1..40u64)
-                .prop_map(|(producer, count)| Step::Attempt { producer, count }),
-            (0..PRODUCERS, 0..150u64, outcome).prop_map(|(producer, seq, outcome)| Step::Answer {
-                producer,
-                seq,
-                outcome
+                .prop_map(|(producer, count)| MessageEvent::Attempt { producer, count }),
+            (0..PRODUCERS, 0..150u64, outcome).prop_map(|(producer, seq, outcome)| {
+                MessageEvent::Answer { producer, seq, outcome }
             }),
-            (0..=PRODUCERS, 0..150u64).prop_map(|(producer, seq)| Step::Arrive { producer, seq }),
+            (0..=PRODUCERS, 0..150u64)
+                .prop_map(|(producer, seq)| MessageEvent::Arrive { producer, seq }),
         ]
     }
 
     proptest! {
         #[test]
         fn it_agrees_with_sets_of_names(steps in prop::collection::vec(step(), 0..300)) {
-            let ledger = Ledger::new(PRODUCERS);
+            let ledger = MessageLedger::new(PRODUCERS);
             let mut next = [0; PRODUCERS];
             let (mut attempted, mut answered) = (BTreeSet::new(), BTreeSet::new());
             let (mut stored, mut refused, mut received) =
                 (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
             for step in steps {
                 match step {
-                    Step::Attempt { producer, count } => {
+                    MessageEvent::Attempt { producer, count } => {
                         prop_assert_eq!(ledger.attempt(producer, count), next[producer]);
                         attempted.extend((0..count).map(|i| (producer, next[producer] + i)));
                         next[producer] += count;
                     }
-                    Step::Answer { producer, seq, outcome } => {
+                    MessageEvent::Answer { producer, seq, outcome } => {
                         let name = (producer, seq);
                         if !attempted.contains(&name) || !answered.insert(name) {
                             continue;
                         }
                         ledger.sent(MessageNumber { producer, seq }, outcome);
                         match outcome {
-                            Outcome::Stored => stored.insert(name),
-                            Outcome::NotStored => refused.insert(name),
-                            Outcome::Unknown => false,
+                            SendOutcome::Stored => stored.insert(name),
+                            SendOutcome::NotStored => refused.insert(name),
+                            SendOutcome::Unknown => false,
                         };
                     }
-                    Step::Arrive { producer, seq } => {
+                    MessageEvent::Arrive { producer, seq } => {
                         let arrival = ledger.received(MessageNumber { producer, seq });
                         let expected = if !attempted.contains(&(producer, seq)) {
                             Arrival::Unexpected
@@ -313,11 +312,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_ledger_wakes_its_waiter_when_the_last_message_arrives() {
-        let ledger = Ledger::new(1);
+        let ledger = MessageLedger::new(1);
         ledger.attempt(0, 2);
         let number = |seq| MessageNumber { producer: 0, seq };
-        ledger.sent(number(0), Outcome::Stored);
-        ledger.sent(number(1), Outcome::Stored);
+        ledger.sent(number(0), SendOutcome::Stored);
+        ledger.sent(number(1), SendOutcome::Stored);
         ledger.received(number(0));
         let mut waits = Box::pin(ledger.completed());
         assert!(futures_util::poll!(&mut waits).is_pending());

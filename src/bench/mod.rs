@@ -22,7 +22,7 @@ pub mod report;
 mod running;
 mod setup;
 
-pub use plan::{Credentials, Plan};
+pub use plan::{BenchLogin, Plan};
 pub use report::Report;
-pub use running::{Done, Parts, Progress, run};
+pub use running::{BenchParts, BenchProgress, Done, run};
 pub use setup::BenchError;

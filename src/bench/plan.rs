@@ -6,7 +6,7 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 /// Who the bench is to the broker.
-pub enum Credentials {
+pub enum BenchLogin {
     /// A user registered for this run and deleted after it. Works where registration is open.
     Register,
     /// A user: the bench opens a session, and ends it.
@@ -27,7 +27,7 @@ pub struct Plan {
     /// The certificates to trust, as PEM.
     pub ca_pem: Vec<u8>,
     /// Who sends and receives.
-    pub credentials: Credentials,
+    pub credentials: BenchLogin,
     /// The queue: made, and deleted afterwards, if it is not there. `None`: one of a fresh name.
     pub queue: Option<QueueName>,
     /// Senders, each of which numbers its messages.

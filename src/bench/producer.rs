@@ -1,9 +1,9 @@
 //! A sender: one connection, one send at a time.
 
-use super::body::{Template, message_name};
-use super::exchange::{PAUSE, Purpose, Run, Tally, ask, kind};
-use super::history::{Op, Span};
-use super::ledger::{MessageNumber, Outcome};
+use super::body::{BodyTemplate, message_name};
+use super::exchange::{Measurements, PAUSE, RequestKind, Run, ask, kind};
+use super::history::{HistoryOp, Span};
+use super::ledger::{MessageNumber, SendOutcome};
 use super::pace::Pacer;
 use crate::client::{Authorization, Call, ClientAnswer, Failure, Problem, REQUEST_TIME};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use serde::Deserialize;
 use std::sync::Arc;
 
 #[derive(Deserialize)]
-struct Sent<'a> {
+struct SendAnswer<'a> {
     #[serde(borrow)]
     results: Vec<SentItem<'a>>,
 }
@@ -33,7 +33,7 @@ pub(super) async fn produce(
 ) {
     let producer = process % run.plan.producers;
     let batch = run.plan.batch;
-    let mut template = Template::new(&run.name, producer, batch, run.plan.size_bytes);
+    let mut template = BodyTemplate::new(&run.name, producer, batch, run.plan.size_bytes);
     let path = format!("{}/messages", run.queue_path);
     let mut connection = run.client.connection(process);
     connection.authorize(&authorization);
@@ -53,7 +53,7 @@ pub(super) async fn produce(
         let first_seq = run.ledger.attempt(producer, batch as u64);
         let body = Bytes::copy_from_slice(template.fill(first_seq, due_ns));
         let request = Call::new(Method::POST, &path, body);
-        let reply = ask(&run, &mut connection, Purpose::Send, request, REQUEST_TIME).await;
+        let reply = ask(&run, &mut connection, RequestKind::Send, request, REQUEST_TIME).await;
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
         outcomes.clear();
         judge(&reply, batch, &mut outcomes, &mut run.tally());
@@ -61,9 +61,9 @@ pub(super) async fn produce(
         for (number, outcome) in numbers.clone().zip(&outcomes) {
             run.ledger.sent(number, *outcome);
         }
-        let ops = numbers
-            .zip(&outcomes)
-            .map(|(number, outcome)| (Op::Send(outcome.word()), message_name(&run.name, number)));
+        let ops = numbers.zip(&outcomes).map(|(number, outcome)| {
+            (HistoryOp::Send(outcome.word()), message_name(&run.name, number))
+        });
         run.history.note(span, ops);
         if !note(&mut run.tally(), &outcomes, due_ns, span.returned_ns) {
             // What is refused for good would else be asked as fast as it is refused.
@@ -73,8 +73,8 @@ pub(super) async fn produce(
 }
 
 /// Adds a send to the figures; tells whether it stored anything.
-fn note(tally: &mut Tally, outcomes: &[Outcome], due_ns: u64, returned_ns: u64) -> bool {
-    let stored = outcomes.iter().filter(|outcome| **outcome == Outcome::Stored).count();
+fn note(tally: &mut Measurements, outcomes: &[SendOutcome], due_ns: u64, returned_ns: u64) -> bool {
+    let stored = outcomes.iter().filter(|outcome| **outcome == SendOutcome::Stored).count();
     if stored == 0 {
         return false;
     }
@@ -89,36 +89,38 @@ fn note(tally: &mut Tally, outcomes: &[Outcome], due_ns: u64, returned_ns: u64) 
 fn judge(
     reply: &Result<ClientAnswer, Failure>,
     batch: usize,
-    outcomes: &mut Vec<Outcome>,
-    tally: &mut Tally,
+    outcomes: &mut Vec<SendOutcome>,
+    tally: &mut Measurements,
 ) {
     let sent = match reply {
-        Ok(answer) if answer.status == 201 => serde_json::from_slice::<Sent<'_>>(&answer.body).ok(),
+        Ok(answer) if answer.status == 201 => {
+            serde_json::from_slice::<SendAnswer<'_>>(&answer.body).ok()
+        }
         _ => None,
     };
-    if let Some(Sent { results }) = sent.filter(|sent| sent.results.len() == batch) {
+    if let Some(SendAnswer { results }) = sent.filter(|sent| sent.results.len() == batch) {
         for item in results {
             let outcome = match item.status {
-                "stored" | "duplicate" => Outcome::Stored,
-                "failed" => Outcome::NotStored,
-                _ => Outcome::Unknown,
+                "stored" | "duplicate" => SendOutcome::Stored,
+                "failed" => SendOutcome::NotStored,
+                _ => SendOutcome::Unknown,
             };
-            if outcome != Outcome::Stored {
+            if outcome != SendOutcome::Stored {
                 tally.error(format!("send item {}", item.code.unwrap_or(item.status)), 1);
             }
             outcomes.push(outcome);
         }
         return;
     }
-    tally.error(kind(Purpose::Send, reply), 1);
+    tally.error(kind(RequestKind::Send, reply), 1);
     let outcome = match reply {
-        Ok(answer) if Problem::of(answer).is_unknown() => Outcome::Unknown,
+        Ok(answer) if Problem::of(answer).is_unknown() => SendOutcome::Unknown,
         // Refused before anything was done. Of other failures of the server nobody knows.
         Ok(answer) if (400..500).contains(&answer.status) || answer.status == 503 => {
-            Outcome::NotStored
+            SendOutcome::NotStored
         }
-        Err(Failure::Connect(_)) => Outcome::NotStored,
-        _ => Outcome::Unknown,
+        Err(Failure::Connect(_)) => SendOutcome::NotStored,
+        _ => SendOutcome::Unknown,
     };
     outcomes.resize(batch, outcome);
 }
@@ -128,8 +130,11 @@ mod tests {
     use super::*;
     use crate::client::NoConnection;
 
-    fn judged(reply: &Result<ClientAnswer, Failure>, batch: usize) -> (Vec<Outcome>, Vec<String>) {
-        let (mut outcomes, mut tally) = (Vec::new(), Tally::default());
+    fn judged(
+        reply: &Result<ClientAnswer, Failure>,
+        batch: usize,
+    ) -> (Vec<SendOutcome>, Vec<String>) {
+        let (mut outcomes, mut tally) = (Vec::new(), Measurements::default());
         judge(reply, batch, &mut outcomes, &mut tally);
         (outcomes, tally.errors.into_keys().collect())
     }
@@ -145,27 +150,27 @@ mod tests {
                      {\"index\":1,\"status\":\"failed\",\"code\":\"too-large\"},\
                      {\"index\":2,\"status\":\"unknown\"}],\"failed_count\":2}";
         let (outcomes, errors) = judged(&answer(201, mixed), 3);
-        assert_eq!(outcomes, [Outcome::Stored, Outcome::NotStored, Outcome::Unknown]);
+        assert_eq!(outcomes, [SendOutcome::Stored, SendOutcome::NotStored, SendOutcome::Unknown]);
         assert_eq!(errors, ["send item too-large", "send item unknown"]);
         // An answer that cannot be believed proves nothing.
-        assert_eq!(judged(&answer(201, mixed), 2).0, [Outcome::Unknown; 2]);
-        assert_eq!(judged(&answer(201, "{"), 1).0, [Outcome::Unknown]);
+        assert_eq!(judged(&answer(201, mixed), 2).0, [SendOutcome::Unknown; 2]);
+        assert_eq!(judged(&answer(201, "{"), 1).0, [SendOutcome::Unknown]);
     }
 
     #[test]
     fn a_send_without_201_is_unknown_unless_it_was_refused() {
         let refused = answer(503, "{\"code\":\"overloaded\",\"outcome\":\"not_stored\"}");
-        assert_eq!(judged(&refused, 1).0, [Outcome::NotStored]);
+        assert_eq!(judged(&refused, 1).0, [SendOutcome::NotStored]);
         assert_eq!(judged(&refused, 1).1, ["send 503 overloaded"]);
-        assert_eq!(judged(&answer(503, "{\"outcome\":\"unknown\"}"), 1).0, [Outcome::Unknown]);
-        assert_eq!(judged(&answer(500, "{\"code\":\"internal\"}"), 1).0, [Outcome::Unknown]);
-        assert_eq!(judged(&answer(404, "{}"), 2).0, [Outcome::NotStored; 2]);
+        assert_eq!(judged(&answer(503, "{\"outcome\":\"unknown\"}"), 1).0, [SendOutcome::Unknown]);
+        assert_eq!(judged(&answer(500, "{\"code\":\"internal\"}"), 1).0, [SendOutcome::Unknown]);
+        assert_eq!(judged(&answer(404, "{}"), 2).0, [SendOutcome::NotStored; 2]);
         assert_eq!(
             judged(&Err(Failure::Connect(NoConnection::Silence)), 1).0,
-            [Outcome::NotStored]
+            [SendOutcome::NotStored]
         );
         for failure in [Failure::Broken, Failure::Timeout] {
-            assert_eq!(judged(&Err(failure), 1).0, [Outcome::Unknown]);
+            assert_eq!(judged(&Err(failure), 1).0, [SendOutcome::Unknown]);
         }
     }
 }

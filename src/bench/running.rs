@@ -2,9 +2,9 @@
 
 use super::body::run_name;
 use super::consumer::consume;
-use super::exchange::{Run, Tally};
+use super::exchange::{Measurements, Run};
 use super::history::History;
-use super::ledger::Ledger;
+use super::ledger::MessageLedger;
 use super::pace::{Pacer, RunClock, Schedule};
 use super::plan::Plan;
 use super::producer::produce;
@@ -23,10 +23,10 @@ use tokio::time::{Instant, Interval, interval_at, sleep_until};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Is given a line each second.
-pub type Progress = Box<dyn Fn(&str) + Send + Sync>;
+pub type BenchProgress = Box<dyn Fn(&str) + Send + Sync>;
 
 /// What a run gets from its process.
-pub struct Parts {
+pub struct BenchParts {
     /// The network.
     pub net: Arc<dyn Net>,
     /// Entropy.
@@ -36,7 +36,7 @@ pub struct Parts {
     /// Where the history is written, buffered.
     pub history: Option<Box<dyn Write + Send>>,
     /// Where progress is shown.
-    pub progress: Option<Progress>,
+    pub progress: Option<BenchProgress>,
     /// The first message ends sending, the second ends waiting.
     pub interrupts: mpsc::Receiver<()>,
 }
@@ -81,8 +81,8 @@ impl Group {
 ///
 /// # Errors
 /// [`BenchError`] when the run could not begin. What goes wrong later is in the report.
-pub async fn run(parts: Parts, plan: Plan) -> Result<Done, BenchError> {
-    let Parts { net, rng, spawn, history, progress, mut interrupts } = parts;
+pub async fn run(parts: BenchParts, plan: Plan) -> Result<Done, BenchError> {
+    let BenchParts { net, rng, spawn, history, progress, mut interrupts } = parts;
     let client = Client::new(net, spawn.clone(), plan.endpoints.clone(), &plan.ca_pem)?;
     let client = Arc::new(client);
     let name = run_name(u32::from_le_bytes(rng.bytes()));
@@ -95,7 +95,7 @@ pub async fn run(parts: Parts, plan: Plan) -> Result<Done, BenchError> {
         queue_path: format!("/v1/queues/{}", guest.queue.as_str()),
         client,
         clock: RunClock::start(),
-        ledger: Ledger::new(plan.producers),
+        ledger: MessageLedger::new(plan.producers),
         history: History::new(history),
         end_ns: AtomicU64::new(end_ns),
         tally: Mutex::default(),
@@ -114,7 +114,7 @@ async fn load(
     run: &Arc<Run>,
     spawn: &Arc<dyn Spawn>,
     authorization: &Authorization,
-    progress: Option<Progress>,
+    progress: Option<BenchProgress>,
     interrupts: &mut mpsc::Receiver<()>,
 ) -> u64 {
     let plan = &run.plan;
@@ -176,7 +176,7 @@ fn pace(run: &Arc<Run>, spawn: &Arc<dyn Spawn>) -> Arc<Pacer> {
 /// Shows each second what has happened in it.
 struct Ticker {
     run: Arc<Run>,
-    progress: Option<Progress>,
+    progress: Option<BenchProgress>,
     interval: Interval,
     seconds: u64,
     sent: u64,
@@ -184,7 +184,7 @@ struct Ticker {
 }
 
 impl Ticker {
-    fn new(run: &Arc<Run>, progress: Option<Progress>) -> Self {
+    fn new(run: &Arc<Run>, progress: Option<BenchProgress>) -> Self {
         let interval = interval_at(Instant::now() + SECOND, SECOND);
         Self { run: run.clone(), progress, interval, seconds: 0, sent: 0, received: 0 }
     }
@@ -212,7 +212,7 @@ impl Ticker {
 fn report(run: &Run, queue: &str, unsent_requests: u64) -> Report {
     let plan = &run.plan;
     let balance = run.ledger.balance();
-    let tally: &Tally = &run.tally();
+    let tally: &Measurements = &run.tally();
     let seconds = |ns: u64| ns as f64 / 1e9;
     let sending_seconds = seconds(tally.last_stored_ns);
     let mut report = Report {

@@ -1,6 +1,6 @@
 //! What a run needs on the broker and takes away again: a user, a session, a queue.
 
-use super::plan::Credentials;
+use super::plan::BenchLogin;
 use crate::base::names::QueueName;
 use crate::base::rng::Rng;
 use crate::client::{
@@ -100,7 +100,7 @@ impl Guest {
     /// [`BenchError`] of the step that failed.
     pub async fn arrive(
         connection: Connection,
-        credentials: &Credentials,
+        credentials: &BenchLogin,
         queue: Option<&QueueName>,
         run: &str,
         rng: &dyn Rng,
@@ -135,19 +135,19 @@ impl Guest {
 
     async fn log_in(
         &mut self,
-        credentials: &Credentials,
+        credentials: &BenchLogin,
         fresh: &str,
         rng: &dyn Rng,
     ) -> Result<(), BenchError> {
         match credentials {
-            Credentials::Token(token) => {
+            BenchLogin::Token(token) => {
                 self.authorize(token)?;
                 Ok(())
             }
-            Credentials::Password { username, password } => {
+            BenchLogin::Password { username, password } => {
                 self.open_session(username, password).await
             }
-            Credentials::Register => {
+            BenchLogin::Register => {
                 let random = rng.bytes::<16>();
                 let password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
                 let password = Zeroizing::new(password);

@@ -3,7 +3,7 @@
 //! All lines have the target `audit` and the same fields, so that a filter sends them elsewhere and
 //! a machine reads them. None holds a secret, a hash or a message.
 
-use super::{Caller, Origin, Refusal};
+use super::{Caller, Refusal, RequestOrigin};
 use crate::base::names::UserName;
 
 /// Done as asked.
@@ -28,7 +28,7 @@ pub(super) struct Act<'a> {
 
 impl Act<'_> {
     /// Writes the line.
-    pub(super) fn note(&self, origin: &Origin) {
+    pub(super) fn note(&self, origin: &RequestOrigin) {
         let Self { event, actor, object: (kind, name), outcome, detail } = *self;
         let (address, request_id) = (origin.address.to_canonical(), &*origin.request_id);
         tracing::info!(
@@ -47,7 +47,12 @@ impl Caller {
 }
 
 /// Logs a refused attempt to register, to log in or to change a password.
-pub(super) fn note_refused(event: &'static str, name: &str, refusal: &Refusal, origin: &Origin) {
+pub(super) fn note_refused(
+    event: &'static str,
+    name: &str,
+    refusal: &Refusal,
+    origin: &RequestOrigin,
+) {
     let name = UserName::parse(name).map_or(NO_NAME.to_owned(), |it| it.to_string());
     let (actor, object) = (name.as_str(), ("user", name.as_str()));
     Act { event, actor, object, outcome: outcome(refusal), detail: "" }.note(origin);

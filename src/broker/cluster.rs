@@ -63,9 +63,9 @@ pub struct NodeState {
     /// The zone of its machine; for a member, the zone in the layout. `None`: not known.
     pub zone: Option<Zone>,
     /// Whether it seems alive.
-    pub liveness: Liveness,
+    pub liveness: NodeLiveness,
     /// Its role in the layout.
-    pub role: Role,
+    pub role: NodeRole,
     /// Its release; empty: not known.
     pub version: String,
     /// Queues and topics that it keeps copies of.
@@ -78,7 +78,7 @@ pub struct NodeState {
 
 /// A node's role in the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum NodeRole {
     /// It keeps replicas, and votes.
     Member,
     /// A member that leaves once other members have copied its data.
@@ -93,7 +93,7 @@ pub enum Role {
 
 /// Whether a node seems alive. A hint, never the truth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Liveness {
+pub enum NodeLiveness {
     /// It answers.
     Alive,
     /// Either gossip or calls say that it is gone, not both.
@@ -170,10 +170,10 @@ impl ClusterControl {
             .into_iter()
             .map(|node| self.node_state(node, &layout.seats, &gossip, &counted))
             // A node that is no member and does not answer is left out.
-            .filter(|node| node.role != Role::Gateway || node.liveness != Liveness::Dead)
+            .filter(|node| node.role != NodeRole::Gateway || node.liveness != NodeLiveness::Dead)
             .collect();
         let mut problems: Vec<String> = members.iter().filter_map(problem_of).collect();
-        for member in members.iter().filter(|member| member.liveness != Liveness::Dead) {
+        for member in members.iter().filter(|member| member.liveness != NodeLiveness::Dead) {
             let of_it = problems_of(member.ailments);
             let name = name_of(member.node, &member.address);
             problems.extend(of_it.iter().map(|what| format!("{name}: {what}")));
@@ -207,21 +207,21 @@ impl ClusterControl {
         // A seat is named after the node that had it first.
         let has_own_seat = seats.goal().get(&node).is_some_and(|seat| seat.node == node);
         let role = match (seats.has(node), seats.stays(node)) {
-            (true, false) => Role::Draining,
-            (true, true) => Role::Member,
-            (false, true) if has_own_seat => Role::Joining,
-            (false, true) => Role::Learner,
-            (false, false) => Role::Gateway,
+            (true, false) => NodeRole::Draining,
+            (true, true) => NodeRole::Member,
+            (false, true) if has_own_seat => NodeRole::Joining,
+            (false, true) => NodeRole::Learner,
+            (false, false) => NodeRole::Gateway,
         };
-        let is_member = role != Role::Gateway;
+        let is_member = role != NodeRole::Gateway;
         let calls = is_me || self.coordinator.is_up(node);
         let gossips = is_me || heard.is_some_and(|member| member.is_alive);
         // Only members are called: whether another node is alive is known from gossip alone.
         let liveness = match (gossips, calls || !is_member) {
-            (true, true) => Liveness::Alive,
-            (false, true) if !is_member => Liveness::Dead,
-            (false, false) => Liveness::Dead,
-            _ => Liveness::Suspect,
+            (true, true) => NodeLiveness::Alive,
+            (false, true) if !is_member => NodeLiveness::Dead,
+            (false, false) => NodeLiveness::Dead,
+            _ => NodeLiveness::Suspect,
         };
         let own = |text: &str| if is_me { text.to_owned() } else { String::new() };
         NodeState {
@@ -300,17 +300,17 @@ fn problem_of(state: &NodeState) -> Option<String> {
         }
     };
     match (state.liveness, lacks.as_str()) {
-        (_, _) if state.role == Role::Gateway => {
+        (_, _) if state.role == NodeRole::Gateway => {
             Some(format!("{node} is no member: it keeps no copies"))
         }
-        (Liveness::Alive, _) if state.role == Role::Learner => {
+        (NodeLiveness::Alive, _) if state.role == NodeRole::Learner => {
             Some(format!("{node} is no member yet: it copies what it has to know"))
         }
-        (Liveness::Alive, "") => None,
-        (Liveness::Alive, lacks) => Some(format!("{node} {lacks}")),
-        (Liveness::Suspect, "") => Some(format!("{node} can hardly be reached")),
-        (Liveness::Suspect, lacks) => Some(format!("{node} can hardly be reached and {lacks}")),
-        (Liveness::Dead, "") => Some(format!("{node} does not answer")),
-        (Liveness::Dead, lacks) => Some(format!("{node} does not answer and {lacks}")),
+        (NodeLiveness::Alive, "") => None,
+        (NodeLiveness::Alive, lacks) => Some(format!("{node} {lacks}")),
+        (NodeLiveness::Suspect, "") => Some(format!("{node} can hardly be reached")),
+        (NodeLiveness::Suspect, lacks) => Some(format!("{node} can hardly be reached and {lacks}")),
+        (NodeLiveness::Dead, "") => Some(format!("{node} does not answer")),
+        (NodeLiveness::Dead, lacks) => Some(format!("{node} does not answer and {lacks}")),
     }
 }

@@ -15,7 +15,7 @@ use crate::broker::{
 use crate::metadata::testing::{MEMBERS, Nodes, queue};
 use crate::metadata::{Draft, Registers};
 use crate::protocol::op;
-use crate::protocol::record::{Grant, Grantee, Kind, Record, RecordKey, Right, State, Value};
+use crate::protocol::record::{Grant, Grantee, Kind, Record, RecordKey, RecordState, Right, Value};
 use futures_util::FutureExt as _;
 use std::sync::Arc;
 
@@ -93,8 +93,11 @@ async fn r40_a_change_of_grants_keeps_those_of_a_user_not_yet_known_here() {
         grantee_name: "eva".into(),
     };
     granted.grants.insert(unheard, grant);
-    let next =
-        Draft { generation: latest.generation, state: State::Live, value: Value::Queue(granted) };
+    let next = Draft {
+        generation: latest.generation,
+        state: RecordState::Live,
+        value: Value::Queue(granted),
+    };
     broker.records.registers.change(key.clone(), latest.version, next).await.unwrap();
     broker.objects.put_grant(&root, "q", "*", [Right::Send]).await.unwrap();
     let grants = broker.records.catalog.get(&key).unwrap().queue().unwrap().grants.clone();
@@ -137,7 +140,7 @@ async fn r41_a_topic_is_gone_when_its_homes_say_so_and_not_its_replicas() {
     };
     assert_eq!(told().await, Err(CHANGED));
     nodes.keep_news_from(MEMBERS[0]);
-    let free = Draft { state: State::Free, value: Value::Nothing, ..draft };
+    let free = Draft { state: RecordState::Free, value: Value::Nothing, ..draft };
     other.change(key, made.version, free).await.unwrap();
     assert_eq!(told().await, Err(Refusal::TopicNotFound));
 }

@@ -31,11 +31,11 @@ pub use crate::protocol::op::ReleaseOutcome;
 pub use access::quotas::{Quota, QuotaChange};
 pub use access::sessions::{NewSession, SessionTerms};
 pub use access::users::UserPatch;
-pub use messages::consumers::{Consumer, End, Farewell, SourceName, Window};
+pub use messages::consumers::{Consumer, End, Farewell, FlowControl, SourceName};
 pub use messages::publish::PublishResult;
 pub use messages::receive::{ReceiveRequest, ReceivedMessage};
 pub use messages::send::{Durability, OutgoingMessage, SendResult, SendStatus};
-pub use messages::settle::{Action, Lease, Settlement, Verdict};
+pub use messages::settle::{Action, ExtendedLease, Settlement, Verdict};
 pub use messages::sources::{Address, Source};
 pub use messages::usage::Usage;
 pub use objects::deletions::{Deleted, Messages};
@@ -74,7 +74,7 @@ pub type BrokerResult<T> = Result<T, Refusal>;
 #[derive(Clone, Debug)]
 pub struct BrokerSettings {
     /// Which clients may register a user; administrators always may.
-    pub registration: crate::config::Registration,
+    pub registration: crate::config::RegistrationPolicy,
     /// `auth.admin_username` names an administrator, so the first user does not become one.
     pub admin_configured: bool,
 }
@@ -176,7 +176,7 @@ pub struct Caller {
     /// How it was authenticated.
     pub credential: Credential,
     /// Where its request comes from.
-    pub origin: Origin,
+    pub origin: RequestOrigin,
 }
 
 impl Caller {
@@ -192,7 +192,7 @@ impl Caller {
 
 /// Where a request comes from: for limits and for the audit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct RequestOrigin {
     /// The client's address.
     pub address: IpAddr,
     /// The request's id, as responses and the log show it.
@@ -201,7 +201,7 @@ pub struct Origin {
     pub is_local: bool,
 }
 
-impl From<IpAddr> for Origin {
+impl From<IpAddr> for RequestOrigin {
     /// The origin of a call that belongs to no client request: it is made in this process.
     fn from(address: IpAddr) -> Self {
         Self { address, request_id: "-".into(), is_local: true }
@@ -275,12 +275,12 @@ pub(crate) fn check_if_match(if_match: Option<&str>, record: &Record) -> BrokerR
 mod tests {
     use super::*;
     use crate::base::ids::Generation;
-    use crate::protocol::record::{State, Value};
+    use crate::protocol::record::{RecordState, Value};
     use proptest::prelude::*;
 
     fn record(generation: [u8; 16], version: u64) -> Record {
         let generation = Generation(generation);
-        Record { generation, version, state: State::Live, value: Value::Nothing }
+        Record { generation, version, state: RecordState::Live, value: Value::Nothing }
     }
 
     proptest! {

@@ -18,7 +18,7 @@ use super::{BrokerParts, BrokerResult, Caller, Difference, Entry, Fault, Page, R
 use crate::base::ids::{Generation, UserId};
 use crate::base::seams::{Clock, Rng};
 use crate::metadata::{Catalog, Draft, Registers};
-use crate::protocol::record::{Kind, Record, RecordKey, Right, State, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Right, Value};
 use crate::replication::operations::Operations;
 use crate::replication::quorum::coordinator::{Coordinator, StreamRef};
 use crate::replication::repair::Repairer;
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The object of a live record.
 pub(super) fn live<T: Object>(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &T)> {
-    let latest = latest.filter(|record| record.state == State::Live).ok_or(T::NOT_FOUND)?;
+    let latest = latest.filter(|record| record.state == RecordState::Live).ok_or(T::NOT_FOUND)?;
     Ok((latest, T::of(&latest.value).ok_or(T::NOT_FOUND)?))
 }
 
@@ -123,7 +123,7 @@ impl Objects {
     ) -> BrokerResult<(bool, Entry<T>)> {
         let mut created = false;
         let rule = |latest: Option<&Arc<Record>>| {
-            created = latest.is_none_or(|latest| latest.state == State::Free);
+            created = latest.is_none_or(|latest| latest.state == RecordState::Free);
             if created {
                 return draft(latest).map(Step::Write);
             }
@@ -167,7 +167,7 @@ impl Objects {
 
     /// The stream of a live queue or topic.
     pub(super) fn live_stream(&self, record: &Record) -> Option<StreamRef> {
-        if record.state != State::Live {
+        if record.state != RecordState::Live {
             return None;
         }
         let stream = match &record.value {
@@ -181,7 +181,7 @@ impl Objects {
     /// The next version of a live object.
     pub(super) fn changed<T: Object>(&self, latest: &Record, next: T) -> Draft {
         let value = next.updated(self.clock.wall_ms()).into_value();
-        Draft { generation: latest.generation, state: State::Live, value }
+        Draft { generation: latest.generation, state: RecordState::Live, value }
     }
 
     /// Transfers an object to another owner. Does nothing if it is gone, or `from` no longer owns it.

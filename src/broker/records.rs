@@ -11,7 +11,7 @@ use super::{BrokerParts, BrokerResult, Refusal, refusal_of_change};
 use crate::base::ids::Generation;
 use crate::base::rules::{Rule, rule_on};
 use crate::metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
-use crate::protocol::record::{Record, RecordKey, State, Value};
+use crate::protocol::record::{Record, RecordKey, RecordState, Value};
 use futures_util::future::{FutureExt as _, join_all};
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -185,7 +185,7 @@ impl Records {
     pub(crate) async fn free(&self, key: &RecordKey) -> BrokerResult<bool> {
         for _ in 0..TRIES_MAX {
             // `None` means free, too: freed sessions and API keys are forgotten.
-            let latest = self.catalog.get(key).filter(|record| record.state != State::Free);
+            let latest = self.catalog.get(key).filter(|record| record.state != RecordState::Free);
             let Some(latest) = latest else { return Ok(false) };
             if self.swap(key, latest.version, free_draft(&latest)).await?.is_some() {
                 return Ok(true);
@@ -232,10 +232,10 @@ impl Records {
 }
 
 fn is_live(latest: Option<&Arc<Record>>) -> bool {
-    latest.is_some_and(|record| record.state == State::Live)
+    latest.is_some_and(|record| record.state == RecordState::Live)
 }
 
 /// The draft that frees a record's name.
 pub(crate) fn free_draft(record: &Record) -> Draft {
-    Draft { generation: record.generation, state: State::Free, value: Value::Nothing }
+    Draft { generation: record.generation, state: RecordState::Free, value: Value::Nothing }
 }

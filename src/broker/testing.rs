@@ -64,7 +64,7 @@ pub(crate) fn broker() -> Arc<Broker> {
 /// A broker as `broker` makes it, and its clock.
 pub(crate) fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
     broker_with(BrokerSettings {
-        registration: crate::config::Registration::Open,
+        registration: crate::config::RegistrationPolicy::Open,
         admin_configured: false,
     })
 }
@@ -86,7 +86,10 @@ pub(crate) fn broker_at(nodes: &Nodes, node: NodeId) -> Arc<Broker> {
     broker_on(
         store,
         registers,
-        BrokerSettings { registration: crate::config::Registration::Open, admin_configured: false },
+        BrokerSettings {
+            registration: crate::config::RegistrationPolicy::Open,
+            admin_configured: false,
+        },
     )
     .0
 }

@@ -7,7 +7,7 @@ use crate::base::names::QueueName;
 use crate::base::rng::SystemRng;
 use crate::base::seams::{Spawn as _, SystemNet, SystemSpawn};
 use crate::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
-use crate::bench::{Credentials, Parts, Plan, run};
+use crate::bench::{BenchLogin, BenchParts, Plan, run};
 use crate::client::Endpoint;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
@@ -112,15 +112,15 @@ pub(super) struct BenchFlags {
     threads: usize,
 }
 
-fn credentials(flags: &BenchFlags) -> anyhow::Result<Credentials> {
+fn credentials(flags: &BenchFlags) -> anyhow::Result<BenchLogin> {
     if let Some(username) = flags.username.clone() {
         let Some(password) = secret_in(flags.password_file.as_deref(), PASSWORD_VARIABLE)? else {
             bail!("--username needs {PASSWORD_VARIABLE} or --password-file");
         };
-        return Ok(Credentials::Password { username, password });
+        return Ok(BenchLogin::Password { username, password });
     }
     let token = secret_in(flags.token_file.as_deref(), TOKEN_VARIABLE)?;
-    Ok(token.map_or(Credentials::Register, Credentials::Token))
+    Ok(token.map_or(BenchLogin::Register, BenchLogin::Token))
 }
 
 fn plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
@@ -168,7 +168,7 @@ pub(super) fn bench(flags: &BenchFlags) -> Result<(), Ends> {
         }));
         let shown = flags.progress || std::io::stderr().is_terminal();
         let show = |line: &str| eprintln!("{line}");
-        let parts = Parts {
+        let parts = BenchParts {
             net: Arc::new(SystemNet),
             rng: Arc::new(SystemRng),
             spawn: Arc::new(SystemSpawn),

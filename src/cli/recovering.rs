@@ -4,7 +4,7 @@ use super::{Ends, FAILURE, FOLDER, ServeFlags, serve};
 use crate::config::Settings;
 use crate::node::folder;
 use crate::node::merging::{self, NamedStore, TakenIn};
-use crate::node::recovery::{Copy, Found, NotRecovered};
+use crate::node::recovery::{NotRecovered, Survey, SurvivingCopy};
 use crate::node::{Parts, StartError};
 use crate::store::FileDisk;
 use anyhow::anyhow;
@@ -58,7 +58,7 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), Ends> {
         let secret = serve::secret(&settings)?;
         Ok(Parts::system(disk.clone(), secret, Arc::new(String::new)))
     };
-    let copy = match Copy::open(&parts()?, &settings) {
+    let copy = match SurvivingCopy::open(&parts()?, &settings) {
         Ok(copy) => Some(copy),
         // Another copy was found since.
         Err(NotRecovered::Alone) if !others.is_empty() => None,
@@ -117,7 +117,12 @@ fn other(path: &PathBuf) -> Result<NamedStore, Ends> {
 }
 
 /// Makes the copy a cluster of its own, once somebody has agreed.
-async fn make_own(copy: Copy, parts: &Parts, settings: &Settings, yes: bool) -> Result<(), Ends> {
+async fn make_own(
+    copy: SurvivingCopy,
+    parts: &Parts,
+    settings: &Settings,
+    yes: bool,
+) -> Result<(), Ends> {
     copy.check_others(parts, settings).await.map_err(ends)?;
     serve::print(told(&copy.found()))?;
     if !yes {
@@ -147,7 +152,7 @@ fn ends(why: NotRecovered) -> Ends {
 }
 
 /// What somebody has to know before they agree.
-fn told(found: &Found) -> String {
+fn told(found: &Survey) -> String {
     let sent = i128::from(found.last_sent_ms) * 1_000_000;
     let sent = OffsetDateTime::from_unix_timestamp_nanos(sent).ok().filter(|_| sent > 0);
     let sent = sent.and_then(|at| at.replace_nanosecond(0).ok()?.format(&Rfc3339).ok());

@@ -1,6 +1,6 @@
 //! The hosts for which the cluster's own certificate authority may speak.
 
-use super::settings::{Fault, fault, is_host_name};
+use super::settings::{SettingFault, fault, is_host_name};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ impl CertificateNames {
         Ok(names)
     }
 
-    pub(super) fn check(texts: &[String]) -> Result<Self, Fault> {
+    pub(super) fn check(texts: &[String]) -> Result<Self, SettingFault> {
         Self::parse(texts.iter().map(String::as_str)).or_else(|text| {
             let wrong = format!("`{text}` is no DNS name, IP address or network");
             let fix =

@@ -1,6 +1,6 @@
 //! The settings `cluster.…`: with whom a node makes a cluster, and where they find each other.
 
-use super::settings::{Advertise, Fault, HttpSettings, Settings, check_advertise, fault};
+use super::settings::{Advertise, HttpSettings, SettingFault, Settings, check_advertise, fault};
 use super::sources::RawCluster;
 use crate::base::limits;
 use crate::base::names::{QueueName, Zone};
@@ -77,7 +77,7 @@ impl Settings {
 
     /// Whether a cluster can be born with these seeds: the node is one of them, and they are as many as are
     /// expected [F13]. A node that has a cluster needs neither.
-    pub(super) fn check_birth(&self) -> Result<(), Fault> {
+    pub(super) fn check_birth(&self) -> Result<(), SettingFault> {
         let count = self.cluster.seeds.len() as u64;
         match self.cluster.expected {
             None | Some(0 | 1) if count == 0 => return Ok(()),
@@ -107,7 +107,10 @@ impl Settings {
     }
 }
 
-pub(super) fn check(raw: &RawCluster, http: &HttpSettings) -> Result<ClusterSettings, Fault> {
+pub(super) fn check(
+    raw: &RawCluster,
+    http: &HttpSettings,
+) -> Result<ClusterSettings, SettingFault> {
     // The rule of names is one for all kinds of them.
     if let Err(e) = QueueName::parse(&raw.name) {
         return fault("cluster.name", e.to_string(), "choose another name");
@@ -141,7 +144,7 @@ pub(super) fn check(raw: &RawCluster, http: &HttpSettings) -> Result<ClusterSett
     Ok(ClusterSettings { name, listen, advertise, seeds, expected, zone })
 }
 
-fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, Fault> {
+fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, SettingFault> {
     if raw.len() > limits::SEEDS_MAX {
         let fix = format!("name at most {}", limits::SEEDS_MAX);
         return fault("cluster.seeds", format!("{} addresses", raw.len()), fix);

@@ -14,7 +14,7 @@ pub use certificate_names::CertificateNames;
 pub use cluster::ClusterSettings;
 pub use settings::{
     Advertise, AuthSettings, CertificateFiles, FirstAdmin, HttpSettings, LogFormat, LogSettings,
-    MetricsAccess, Registration, Settings, ShutdownSettings, StoreSettings,
+    MetricsAccess, RegistrationPolicy, Settings, ShutdownSettings, StoreSettings,
 };
 pub use sources::{
     DEFAULTS, Overrides, RawAuth, RawCluster, RawHttp, RawLog, RawSettings, RawShutdown, RawStore,
@@ -78,7 +78,7 @@ impl Settings {
     /// # Errors
     /// [`SettingsError::Nonsense`].
     pub fn fit_for_birth(&self) -> Result<(), SettingsError> {
-        self.check_birth().map_err(|settings::Fault { key, wrong, fix }| {
+        self.check_birth().map_err(|settings::SettingFault { key, wrong, fix }| {
             let (key, origin) = (key.to_owned(), "needed for the birth of the cluster".to_owned());
             SettingsError::Nonsense { key, origin, wrong, fix }
         })

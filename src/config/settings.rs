@@ -138,14 +138,14 @@ pub struct CertificateFiles {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthSettings {
     /// `auth.registration`: who may register.
-    pub registration: Registration,
+    pub registration: RegistrationPolicy,
     /// `auth.admin_username` and `auth.admin_password_file`: the first admin.
     pub first_admin: Option<FirstAdmin>,
 }
 
 /// Who may register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Registration {
+pub enum RegistrationPolicy {
     /// Clients on the node's own machine, while the listener is a loopback address.
     Auto,
     /// Anybody.
@@ -215,7 +215,7 @@ impl Default for Settings {
                 certificate_names: CertificateNames::default(),
                 metrics: MetricsAccess::Local,
             },
-            auth: AuthSettings { registration: Registration::Auto, first_admin: None },
+            auth: AuthSettings { registration: RegistrationPolicy::Auto, first_admin: None },
             store: StoreSettings {
                 cache_bytes: limits::CACHE_BYTES,
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
@@ -227,7 +227,7 @@ impl Default for Settings {
 }
 
 /// A value that makes no sense.
-pub(super) struct Fault {
+pub(super) struct SettingFault {
     pub(super) key: &'static str,
     pub(super) wrong: String,
     pub(super) fix: String,
@@ -237,18 +237,18 @@ pub(super) fn fault<T>(
     key: &'static str,
     wrong: impl Into<String>,
     fix: impl Into<String>,
-) -> Result<T, Fault> {
-    Err(Fault { key, wrong: wrong.into(), fix: fix.into() })
+) -> Result<T, SettingFault> {
+    Err(SettingFault { key, wrong: wrong.into(), fix: fix.into() })
 }
 
 impl Settings {
     /// Whether the first administrator can register on this machine without the setup token.
     #[must_use]
     pub fn admits_local_admin(&self) -> bool {
-        self.http.is_loopback() && self.auth.registration != Registration::Closed
+        self.http.is_loopback() && self.auth.registration != RegistrationPolicy::Closed
     }
 
-    pub(super) fn check(raw: &RawSettings) -> Result<Self, Fault> {
+    pub(super) fn check(raw: &RawSettings) -> Result<Self, SettingFault> {
         if raw.data_dir.as_os_str().is_empty() {
             return fault("data_dir", "an empty path", "name a folder");
         }
@@ -267,19 +267,24 @@ impl Settings {
     }
 }
 
-fn within(key: &'static str, value: u64, min: u64, max: u64) -> Result<u64, Fault> {
+fn within(key: &'static str, value: u64, min: u64, max: u64) -> Result<u64, SettingFault> {
     if (min..=max).contains(&value) {
         return Ok(value);
     }
     fault(key, format!("{value} is out of bounds"), format!("give {min} to {max}"))
 }
 
-fn bytes_within(key: &'static str, value: u64, min: u64, max: usize) -> Result<usize, Fault> {
+fn bytes_within(
+    key: &'static str,
+    value: u64,
+    min: u64,
+    max: usize,
+) -> Result<usize, SettingFault> {
     let bytes = within(key, value, min, u64::try_from(max).unwrap_or(u64::MAX))?;
     Ok(usize::try_from(bytes).unwrap_or(max))
 }
 
-fn check_http(raw: &RawHttp) -> Result<HttpSettings, Fault> {
+fn check_http(raw: &RawHttp) -> Result<HttpSettings, SettingFault> {
     let Ok(listen) = raw.listen.parse::<SocketAddr>() else {
         let wrong = format!("`{}` is no IP address with a port", raw.listen);
         return fault("http.listen", wrong, "write it like 127.0.0.1:7420 or [::1]:7420");
@@ -326,7 +331,7 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, Fault> {
     })
 }
 
-fn check_metrics(text: &str) -> Result<MetricsAccess, Fault> {
+fn check_metrics(text: &str) -> Result<MetricsAccess, SettingFault> {
     match text {
         "all" => Ok(MetricsAccess::All),
         "local" => Ok(MetricsAccess::Local),
@@ -341,7 +346,7 @@ pub(super) fn check_advertise(
     text: Option<&str>,
     listen: IpAddr,
     whom: &str,
-) -> Result<Option<Advertise>, Fault> {
+) -> Result<Option<Advertise>, SettingFault> {
     match text {
         None if listen.is_unspecified() => {
             let listens = key.replace("advertise", "listen");
@@ -364,7 +369,7 @@ pub(super) fn check_advertise(
 }
 
 /// An origin is compared as text with what browsers send: no path, no slash at the end.
-fn check_origin(origin: &str) -> Result<(), Fault> {
+fn check_origin(origin: &str) -> Result<(), SettingFault> {
     let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
     let plain = |b: u8| b.is_ascii_graphic() && !matches!(b, b'/' | b'?' | b'#' | b'@' | b'*');
     if host.is_some_and(|host| !host.is_empty() && host.bytes().all(plain)) {
@@ -375,7 +380,7 @@ fn check_origin(origin: &str) -> Result<(), Fault> {
 }
 
 /// An address, or a network of them.
-fn check_proxy(text: &str) -> Result<IpNet, Fault> {
+fn check_proxy(text: &str) -> Result<IpNet, SettingFault> {
     let net = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.or_else(|_| {
         let wrong = format!("`{text}` is neither an IP address nor a network");
@@ -383,11 +388,11 @@ fn check_proxy(text: &str) -> Result<IpNet, Fault> {
     })
 }
 
-fn check_auth(raw: &RawAuth) -> Result<AuthSettings, Fault> {
+fn check_auth(raw: &RawAuth) -> Result<AuthSettings, SettingFault> {
     let registration = match raw.registration.as_str() {
-        "auto" => Registration::Auto,
-        "open" => Registration::Open,
-        "closed" => Registration::Closed,
+        "auto" => RegistrationPolicy::Auto,
+        "open" => RegistrationPolicy::Open,
+        "closed" => RegistrationPolicy::Closed,
         other => {
             let wrong = format!("`{other}` is unknown");
             return fault("auth.registration", wrong, "give auto, open or closed");
@@ -412,7 +417,7 @@ fn check_auth(raw: &RawAuth) -> Result<AuthSettings, Fault> {
     Ok(AuthSettings { registration, first_admin })
 }
 
-fn check_store(raw: &RawStore) -> Result<StoreSettings, Fault> {
+fn check_store(raw: &RawStore) -> Result<StoreSettings, SettingFault> {
     // Two full commits must fit into the reserve, or settling could not go on when it is all
     // there is [R9].
     let least = 2 * limits::COMMIT_BYTES_MAX as u64;
@@ -423,7 +428,7 @@ fn check_store(raw: &RawStore) -> Result<StoreSettings, Fault> {
     })
 }
 
-fn check_log(raw: &RawLog) -> Result<LogSettings, Fault> {
+fn check_log(raw: &RawLog) -> Result<LogSettings, SettingFault> {
     let format = match raw.format.as_str() {
         "text" => LogFormat::Text,
         "json" => LogFormat::Json,

@@ -1,7 +1,7 @@
 //! Where settings come from, and their form before anyone asked whether they make sense.
 
 use super::SettingsError;
-use super::settings::Fault;
+use super::settings::SettingFault;
 use figment::providers::{Format as _, Toml};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
@@ -390,7 +390,7 @@ pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
     })
 }
 
-pub(super) fn refusal(figment: &Figment, fault: Fault) -> SettingsError {
+pub(super) fn refusal(figment: &Figment, fault: SettingFault) -> SettingsError {
     let origin = origin_of(figment, fault.key);
     let (key, wrong, fix) = (fault.key.to_owned(), fault.wrong, fault.fix);
     SettingsError::Nonsense { key, origin, wrong, fix }

@@ -114,7 +114,7 @@ impl ReadBody {
         };
         let own = request.data::<BodyLimit>().map_or(usize::MAX, |limit| limit.0);
         let limit = self.options.body_bytes_max.min(own);
-        let mut frames: Frames = Box::pin(body.into_bytes_stream());
+        let mut frames: BodyFrames = Box::pin(body.into_bytes_stream());
         let declared = declared_bytes(request);
         if declared.is_some_and(|bytes| bytes > limit) {
             // A client that asks before sending (`Expect: 100-continue`) has been answered: nothing comes.
@@ -148,7 +148,7 @@ impl ReadBody {
     }
 
     /// Reads on beside the answer, within bounds, so that the client gets to read the answer.
-    fn discard(&self, request: &Request, frames: Frames) {
+    fn discard(&self, request: &Request, frames: BodyFrames) {
         let reading = throw_away(frames, self.options);
         match request.data::<Upgrades>() {
             // In HTTP/1.1 the connection has to know that these bytes are no head.
@@ -164,7 +164,7 @@ pub async fn discard(body: Body) {
     throw_away(Box::pin(body.into_bytes_stream()), BodyOptions::default()).await;
 }
 
-async fn throw_away(mut frames: Frames, options: BodyOptions) {
+async fn throw_away(mut frames: BodyFrames, options: BodyOptions) {
     let mut left = options.discard_bytes_max;
     let reading = async {
         while let Some(Ok(frame)) = frames.next().await {
@@ -177,7 +177,7 @@ async fn throw_away(mut frames: Frames, options: BodyOptions) {
     let _ = tokio::time::timeout(options.discard_time, reading).await;
 }
 
-type Frames = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
+type BodyFrames = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
 
 /// The bytes that a request says its body has.
 pub fn declared_bytes(request: &Request) -> Option<usize> {
@@ -188,7 +188,7 @@ pub fn declared_bytes(request: &Request) -> Option<usize> {
 
 /// Reads a body. Its memory follows what has arrived, not what was announced.
 async fn collect(
-    frames: &mut Frames,
+    frames: &mut BodyFrames,
     declared: Option<usize>,
     limit: usize,
     held: &mut Reservation,

@@ -7,7 +7,7 @@ use super::{App, Options, refusal, tls};
 use crate::base::connections::Admitted;
 use crate::base::limits::HTTP2_WINDOW_BYTES;
 use crate::base::memory::Account;
-use crate::base::seams::{Spawn, Stream};
+use crate::base::seams::{ByteStream, Spawn};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http_body_util::combinators::BoxBody;
@@ -68,7 +68,7 @@ impl Door {
     /// Serves one connection until it ends, or has to make room for another one.
     pub(super) async fn serve(
         self: Arc<Self>,
-        stream: Box<dyn Stream>,
+        stream: Box<dyn ByteStream>,
         far: SocketAddr,
         admitted: Admitted,
     ) {
@@ -84,7 +84,7 @@ impl Door {
 
     async fn talk(
         self: &Arc<Self>,
-        stream: Box<dyn Stream>,
+        stream: Box<dyn ByteStream>,
         far: SocketAddr,
         place: &Arc<OpenConnection>,
     ) {
@@ -109,7 +109,7 @@ impl Door {
 
     async fn open(
         &self,
-        stream: Box<dyn Stream>,
+        stream: Box<dyn ByteStream>,
         far: SocketAddr,
     ) -> io::Result<(Protocol, ClientStream)> {
         let stream = match &self.tls {
@@ -254,7 +254,7 @@ const HTTP2_PING_PERIOD: Duration = Duration::from_secs(20);
 /// How long the client has to answer the ping.
 const HTTP2_PING_TIME: Duration = Duration::from_secs(10);
 
-type ClientStream = Guarded<Box<dyn Stream>>;
+type ClientStream = Guarded<Box<dyn ByteStream>>;
 type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 enum Protocol {
@@ -266,7 +266,7 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Reads until the bytes tell HTTP/1.1 from HTTP/2, and puts them back.
 async fn first_bytes(
-    mut stream: Box<dyn Stream>,
+    mut stream: Box<dyn ByteStream>,
     stall_time: Duration,
     stranger: Account,
 ) -> io::Result<(Protocol, ClientStream)> {

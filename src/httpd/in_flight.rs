@@ -70,7 +70,7 @@ impl<E: Endpoint> Endpoint for Capped<E> {
     async fn call(&self, mut request: Request) -> poem::Result<Self::Output> {
         let working = request.data::<Account>().map(|it| self.cap.take(it.user())).transpose()?;
         let in_flight = InFlight { cap: self.cap.clone(), slot: Arc::new(Mutex::new(working)) };
-        let _running = Running(in_flight.clone());
+        let _running = SlotGuard(in_flight.clone());
         request.set_data(in_flight);
         self.inner.call(request).await.map(IntoResponse::into_response)
     }
@@ -110,9 +110,9 @@ impl Drop for Working {
 }
 
 /// Frees the slot when the request ends or is dropped, even if an [`InFlight`] of it lives on.
-struct Running(InFlight);
+struct SlotGuard(InFlight);
 
-impl Drop for Running {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         self.0.release();
     }

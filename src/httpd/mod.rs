@@ -23,7 +23,7 @@ pub mod upgraded;
 use crate::base::connections::Connections;
 use crate::base::limits;
 use crate::base::memory::Memory;
-use crate::base::seams::{Listener, Spawn, Stream};
+use crate::base::seams::{ByteStream, Listener, Spawn};
 use connection::Door;
 use ipnet::IpNet;
 use poem::Response;
@@ -146,7 +146,7 @@ const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The next connection. A failing accept (file descriptors used up, say) is tried again ever more
 /// slowly instead of burning a core.
-async fn next_stream(listener: &dyn Listener) -> (Box<dyn Stream>, SocketAddr) {
+async fn next_stream(listener: &dyn Listener) -> (Box<dyn ByteStream>, SocketAddr) {
     let mut pause = ACCEPT_PAUSE_MIN;
     loop {
         match listener.accept().await {

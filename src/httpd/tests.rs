@@ -382,7 +382,7 @@ struct Flaky {
 }
 
 impl Listener for Flaky {
-    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
         if self.failures.fetch_add(1, Ordering::SeqCst) < 2 {
             return Box::pin(async { Err(io::Error::other("no file descriptor left")) });
         }

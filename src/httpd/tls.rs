@@ -1,6 +1,6 @@
 //! The TLS handshake, bounded in time.
 
-use crate::base::seams::Stream;
+use crate::base::seams::ByteStream;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -17,9 +17,9 @@ const PLAIN_BYTES_MAX: u64 = 64 << 10;
 /// As TLS says, or `TimedOut`.
 pub(super) async fn shake_hands(
     acceptor: &tokio_rustls::TlsAcceptor,
-    mut stream: Box<dyn Stream>,
+    mut stream: Box<dyn ByteStream>,
     time: Duration,
-) -> io::Result<Box<dyn Stream>> {
+) -> io::Result<Box<dyn ByteStream>> {
     let shaking = async {
         let first = stream.read_u8().await?;
         // A method begins with a capital letter, a TLS record never does.

@@ -40,7 +40,7 @@ impl BirthState {
 
 /// What a node tells other nodes about itself. Only appended to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shown {
+pub struct BirthReport {
     /// The node.
     pub node: NodeId,
     /// The seeds in its configuration. It expects as many nodes.
@@ -66,11 +66,11 @@ pub enum Company {
 }
 
 /// The result of one round of questions: for each other seed its answer, or why there is none.
-pub type Round = BTreeMap<String, Result<Shown, String>>;
+pub type BirthRound = BTreeMap<String, Result<BirthReport, String>>;
 
 /// What to do after a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum BirthStep {
     /// Make the vote for this layout durable, and then pass it to [`Birth::stand`].
     Vote(Layout),
     /// This layout is in force: make that durable, and then pass it to [`Birth::stand`].
@@ -200,26 +200,32 @@ pub struct Birth {
 }
 
 impl Birth {
-    /// From the durable state of a node; see [`Shown`].
+    /// From the durable state of a node; see [`BirthReport`].
     #[must_use]
-    pub fn new(shown: Shown) -> Self {
-        let Shown { node, seeds, standing, version, is_used } = shown;
+    pub fn new(shown: BirthReport) -> Self {
+        let BirthReport { node, seeds, standing, version, is_used } = shown;
         Self { node, seeds, standing, version, is_used, votes: BTreeSet::from([node]) }
     }
 
     /// What this node tells other nodes about itself.
     #[must_use]
-    pub fn shown(&self) -> Shown {
+    pub fn shown(&self) -> BirthReport {
         let (seeds, standing) = (self.seeds.clone(), self.standing.clone());
-        Shown { node: self.node, seeds, standing, version: self.version, is_used: self.is_used }
+        BirthReport {
+            node: self.node,
+            seeds,
+            standing,
+            version: self.version,
+            is_used: self.is_used,
+        }
     }
 
     /// Judges a round for a node that is a cluster of its own. Of several such clusters without data the one
     /// with the lowest node id stays, and so does one that other nodes have entered.
     #[must_use]
-    pub fn look_around(&self, round: &Round) -> Company {
+    pub fn look_around(&self, round: &BirthRound) -> Company {
         let own = Layout::alone(self.node);
-        let shown: Vec<(&Shown, &Layout, bool)> = round
+        let shown: Vec<(&BirthReport, &Layout, bool)> = round
             .values()
             .filter_map(|answer| match answer {
                 Ok(shown) => match &shown.standing {
@@ -234,7 +240,7 @@ impl Birth {
         if ours.iter().any(|(shown, ..)| shown.version > self.version) {
             return Company::Later;
         }
-        let is_better = |(shown, layout, is_member): &(&Shown, &Layout, bool)| {
+        let is_better = |(shown, layout, is_member): &(&BirthReport, &Layout, bool)| {
             let is_first = layout.members.first().is_some_and(|first| *first < self.node);
             shown.is_used || !is_member || layout.members.len() > 1 || is_first
         };
@@ -255,25 +261,25 @@ impl Birth {
 
     /// Judges a round of answers. `round` has every seed but the own one.
     #[must_use]
-    pub fn hear(&mut self, round: &Round) -> Step {
+    pub fn hear(&mut self, round: &BirthRound) -> BirthStep {
         match self.standing.clone() {
-            BirthState::InForce { layout, is_member } => Step::Enter { layout, is_member },
+            BirthState::InForce { layout, is_member } => BirthStep::Enter { layout, is_member },
             BirthState::Voted(layout) => self.count(layout, round),
             BirthState::Waiting => self.choose(round),
         }
     }
 
     /// The next step of a node that has not voted: it enters a layout that is in force, or votes.
-    fn choose(&self, round: &Round) -> Step {
+    fn choose(&self, round: &BirthRound) -> BirthStep {
         let mut met = in_force(round);
         if let Some((seed, layout)) = met.next() {
             // Never as a member: if the layout names this node, the node has voted, and a folder without that
             // vote is an older copy [R4].
             return match met.find(|(_, other)| *other != layout) {
-                None => Step::Enter { layout: layout.clone(), is_member: false },
+                None => BirthStep::Enter { layout: layout.clone(), is_member: false },
                 Some((other, _)) => {
                     let seeds = [seed.clone(), other.clone()];
-                    Step::Wait(vec![Obstacle::TwoClusters { seeds }])
+                    BirthStep::Wait(vec![Obstacle::TwoClusters { seeds }])
                 }
             };
         }
@@ -298,21 +304,21 @@ impl Birth {
         if obstacles.is_empty() {
             // A node that voted for another layout never votes for this one: do not waste a vote on it.
             let otherwise = round.iter().filter(|(_, answer)| {
-                matches!(answer, Ok(Shown { standing: BirthState::Voted(theirs), .. })
+                matches!(answer, Ok(BirthReport { standing: BirthState::Voted(theirs), .. })
                     if *theirs != layout)
             });
             obstacles.extend(otherwise.map(|(seed, _)| voted_otherwise(seed)));
         }
         match obstacles.is_empty() {
-            true => Step::Vote(layout),
-            false => Step::Wait(obstacles),
+            true => BirthStep::Vote(layout),
+            false => BirthStep::Wait(obstacles),
         }
     }
 
     /// The next step of a node that has voted: it counts the votes, and enters only the layout it voted for.
-    fn count(&mut self, layout: Layout, round: &Round) -> Step {
+    fn count(&mut self, layout: Layout, round: &BirthRound) -> BirthStep {
         if in_force(round).any(|(_, met)| *met == layout) {
-            return Step::Enter { layout, is_member: true };
+            return BirthStep::Enter { layout, is_member: true };
         }
         let mut obstacles = Vec::new();
         for (seed, answer) in round {
@@ -340,16 +346,18 @@ impl Birth {
         }
         let missing = layout.members.difference(&self.votes).next().copied();
         match missing {
-            None => Step::Enter { layout, is_member: true },
-            Some(node) if obstacles.is_empty() => Step::Wait(vec![Obstacle::Missing { node }]),
-            Some(_) => Step::Wait(obstacles),
+            None => BirthStep::Enter { layout, is_member: true },
+            Some(node) if obstacles.is_empty() => BirthStep::Wait(vec![Obstacle::Missing { node }]),
+            Some(_) => BirthStep::Wait(obstacles),
         }
     }
 }
 
-fn in_force(round: &Round) -> impl Iterator<Item = (&String, &Layout)> {
+fn in_force(round: &BirthRound) -> impl Iterator<Item = (&String, &Layout)> {
     round.iter().filter_map(|(seed, answer)| match answer {
-        Ok(Shown { standing: BirthState::InForce { layout, .. }, .. }) => Some((seed, layout)),
+        Ok(BirthReport { standing: BirthState::InForce { layout, .. }, .. }) => {
+            Some((seed, layout))
+        }
         _ => None,
     })
 }

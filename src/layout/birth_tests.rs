@@ -8,8 +8,8 @@ use proptest::prelude::*;
 const PLACES: usize = 5;
 
 /// What a node without any user, queue or topic tells of itself.
-fn shown(node: NodeId, seeds: BTreeSet<String>, standing: BirthState) -> Shown {
-    Shown { node, seeds, standing, version: 0, is_used: false }
+fn shown(node: NodeId, seeds: BTreeSet<String>, standing: BirthState) -> BirthReport {
+    BirthReport { node, seeds, standing, version: 0, is_used: false }
 }
 
 /// A node at an address. What is durable survives a crash, the rest does not.
@@ -87,7 +87,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 
 struct World {
     places: Vec<Place>,
-    said: BTreeMap<String, Vec<Shown>>,
+    said: BTreeMap<String, Vec<BirthReport>>,
     next: u64,
     born: BTreeSet<Vec<NodeId>>,
 }
@@ -100,7 +100,7 @@ impl World {
     }
 
     fn round(&mut self, at: usize, lost: u8, old: u8) {
-        let mut round = Round::new();
+        let mut round = BirthRound::new();
         for other in 0..PLACES {
             if other == at || !self.places[at].seeds.contains(&name(other)) {
                 continue;
@@ -120,9 +120,11 @@ impl World {
             return; // A node in a cluster asks its seeds no more.
         }
         place.deciding = match place.birth.hear(&round) {
-            Step::Vote(layout) => Some(BirthState::Voted(layout)),
-            Step::Enter { layout, is_member } => Some(BirthState::InForce { layout, is_member }),
-            Step::Wait(obstacles) => {
+            BirthStep::Vote(layout) => Some(BirthState::Voted(layout)),
+            BirthStep::Enter { layout, is_member } => {
+                Some(BirthState::InForce { layout, is_member })
+            }
+            BirthStep::Wait(obstacles) => {
                 assert!(!obstacles.is_empty(), "whoever waits can say why");
                 None
             }
@@ -215,7 +217,7 @@ fn seeds() -> BTreeSet<String> {
     (0..3).map(name).collect()
 }
 
-fn says(node: u64, standing: BirthState) -> Result<Shown, String> {
+fn says(node: u64, standing: BirthState) -> Result<BirthReport, String> {
     Ok(shown(NodeId(node), seeds(), standing))
 }
 
@@ -223,13 +225,17 @@ fn of(nodes: [u64; 3]) -> Layout {
     Layout::first(nodes.into_iter().map(NodeId).collect())
 }
 
-fn heard(standing: BirthState, one: Result<Shown, String>, two: Result<Shown, String>) -> Step {
+fn heard(
+    standing: BirthState,
+    one: Result<BirthReport, String>,
+    two: Result<BirthReport, String>,
+) -> BirthStep {
     let round = BTreeMap::from([(name(1), one), (name(2), two)]);
     Birth::new(shown(NodeId(1), seeds(), standing)).hear(&round)
 }
 
-fn words(step: Step) -> String {
-    let Step::Wait(obstacles) = step else { panic!("{step:?}") };
+fn words(step: BirthStep) -> String {
+    let BirthStep::Wait(obstacles) = step else { panic!("{step:?}") };
     obstacles.iter().map(ToString::to_string).collect::<Vec<_>>().join(" | ")
 }
 
@@ -264,9 +270,9 @@ fn f13_a_node_that_meets_a_layout_in_force_enters_it_as_no_member() {
     let lost = || Err("lost".to_owned());
     // Not as a member, though the layout names this node: its folder is an older copy [R4].
     let step = heard(Waiting, far.clone(), lost());
-    assert_eq!(step, Step::Enter { layout: of([1, 2, 3]), is_member: false });
+    assert_eq!(step, BirthStep::Enter { layout: of([1, 2, 3]), is_member: false });
     let step = heard(Voted(of([1, 2, 3])), far, lost());
-    assert_eq!(step, Step::Enter { layout: of([1, 2, 3]), is_member: true });
+    assert_eq!(step, BirthStep::Enter { layout: of([1, 2, 3]), is_member: true });
 }
 
 #[test]
@@ -288,9 +294,12 @@ fn golden_bytes_of_what_is_shown_and_kept() {
 }
 
 /// What a node that is a cluster of its own finds when these nodes answer at its seeds.
-fn finds(is_used: bool, others: &[Shown]) -> Company {
-    let own =
-        Shown { version: 3, is_used, ..shown(NodeId(5), seeds(), BirthState::alone(NodeId(5))) };
+fn finds(is_used: bool, others: &[BirthReport]) -> Company {
+    let own = BirthReport {
+        version: 3,
+        is_used,
+        ..shown(NodeId(5), seeds(), BirthState::alone(NodeId(5)))
+    };
     let round = others.iter().enumerate().map(|(at, shown)| (name(at), Ok(shown.clone())));
     Birth::new(own).look_around(&round.collect())
 }
@@ -302,8 +311,8 @@ fn f13_of_clusters_of_one_that_hold_nothing_one_stays() {
     assert_eq!(finds(false, &[shown(NodeId(1), seeds(), BirthState::Waiting)]), Company::None);
     assert_eq!(finds(false, &[alone(9)]), Company::None, "the other one goes");
     assert_eq!(finds(false, &[alone(9), alone(4)]), Company::Better);
-    assert_eq!(finds(false, &[Shown { is_used: true, ..alone(9) }]), Company::Better);
-    assert_eq!(finds(true, &[Shown { is_used: true, ..alone(4) }]), Company::None);
+    assert_eq!(finds(false, &[BirthReport { is_used: true, ..alone(9) }]), Company::Better);
+    assert_eq!(finds(true, &[BirthReport { is_used: true, ..alone(4) }]), Company::None);
     let entered = |node: u64, of: u64| {
         let layout = Layout::alone(NodeId(of));
         shown(NodeId(node), seeds(), BirthState::InForce { layout, is_member: false })
@@ -318,7 +327,7 @@ fn f13_of_clusters_of_one_that_hold_nothing_one_stays() {
 #[test]
 fn r4_a_node_alone_whose_cluster_has_gone_on_is_an_older_copy() {
     let standing = BirthState::InForce { layout: Layout::alone(NodeId(5)), is_member: true };
-    let joined = |version| Shown { version, ..shown(NodeId(1), seeds(), standing.clone()) };
+    let joined = |version| BirthReport { version, ..shown(NodeId(1), seeds(), standing.clone()) };
     assert_eq!(finds(true, &[joined(3)]), Company::None);
     assert_eq!(finds(true, &[joined(3), joined(4)]), Company::Later);
 }

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What a change is for. Persisted: only appended to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
+pub enum ChangeKind {
     /// A new node takes the place of a member.
     Replace,
     /// A new node becomes one more member.
@@ -35,7 +35,7 @@ pub enum Kind {
 
 /// How far a change has come. Persisted: only appended to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum ChangePhase {
     /// The old replicas decide alone; nodes that will keep more copy it.
     Copy,
     /// The old and the new replicas decide together [R48]; what was decided before that is copied.
@@ -44,9 +44,9 @@ pub enum Phase {
 
 /// A change under way. Persisted and sent to every node: never changes its fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct LayoutTransition {
     /// The last order.
-    pub order: Order,
+    pub order: LayoutOrder,
     /// The seats after the change.
     pub seats: BTreeMap<NodeId, Seat>,
     /// Leaving members whose disks are gone: data that only they had may be given up.
@@ -57,14 +57,14 @@ pub struct Change {
     /// Whether a node's share has shrunk since `began`. It may still have rows of what it no longer keeps.
     pub has_narrowed: bool,
     /// How far it has come.
-    pub phase: Phase,
+    pub phase: ChangePhase,
     /// The nodes that have copied all they had to in this phase.
     pub copied: BTreeSet<NodeId>,
 }
 
 /// What is ordered. Persisted: only appended to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum LayoutOrder {
     /// The new node takes the place of the old one.
     Replace {
         /// A member.
@@ -130,17 +130,17 @@ pub enum Unfit {
     Past,
 }
 
-impl Order {
+impl LayoutOrder {
     /// The kind of change that the order asks for.
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ChangeKind {
         match self {
-            Self::Replace { .. } => Kind::Replace,
-            Self::Join { .. } | Self::Wake(_) => Kind::Join,
-            Self::Drain(_) => Kind::Drain,
-            Self::Remove(_) => Kind::Remove,
-            Self::Weigh { .. } | Self::Locate { .. } => Kind::Weights,
-            Self::Rest(_) => Kind::Rest,
+            Self::Replace { .. } => ChangeKind::Replace,
+            Self::Join { .. } | Self::Wake(_) => ChangeKind::Join,
+            Self::Drain(_) => ChangeKind::Drain,
+            Self::Remove(_) => ChangeKind::Remove,
+            Self::Weigh { .. } | Self::Locate { .. } => ChangeKind::Weights,
+            Self::Rest(_) => ChangeKind::Rest,
         }
     }
 
@@ -172,7 +172,11 @@ impl Seats {
     ///
     /// # Errors
     /// [`Unfit`].
-    pub fn ordered(&self, order: Order, is_lost: impl Fn(NodeId) -> bool) -> Result<Self, Unfit> {
+    pub fn ordered(
+        &self,
+        order: LayoutOrder,
+        is_lost: impl Fn(NodeId) -> bool,
+    ) -> Result<Self, Unfit> {
         let (seats, had) = (self.target(order)?, self.change.as_ref());
         let stays = |node: &NodeId| seats.values().any(|seat| seat.node == *node);
         let was_lost = |node| had.is_some_and(|had| had.lost.contains(&node));
@@ -188,10 +192,11 @@ impl Seats {
         // A node that is called off may have begun to copy: its data will be outdated.
         next.past.extend(self.newcomers().filter(|node| !stays(node)));
         if seats != self.seats {
-            let (phase, copied, began) = (Phase::Copy, BTreeSet::new(), next.version);
-            let new = Change { order, seats, lost, began, has_narrowed: false, phase, copied };
+            let (phase, copied, began) = (ChangePhase::Copy, BTreeSet::new(), next.version);
+            let new =
+                LayoutTransition { order, seats, lost, began, has_narrowed: false, phase, copied };
             next.change = Some(new);
-            if let Order::Wake(node) = order
+            if let LayoutOrder::Wake(node) = order
                 && self.returning().is_none()
             {
                 let is_it = |seat: &&mut Seat| seat.node == node && seat.rests;
@@ -228,22 +233,22 @@ impl Seats {
 
     /// Whether an order may take from a node what it was to keep. The node may have copied that from a member
     /// that is lost by now, and have the only copy; other nodes copy only from the old replicas.
-    fn may_narrow(&self, order: Order) -> bool {
+    fn may_narrow(&self, order: LayoutOrder) -> bool {
         let has_lost = self.change.as_ref().is_some_and(|change| !change.lost.is_empty());
         let is_growth = match order {
-            Order::Join { node, .. } => !self.has(node),
-            Order::Weigh { .. } => true,
+            LayoutOrder::Join { node, .. } => !self.has(node),
+            LayoutOrder::Weigh { .. } => true,
             _ => false,
         };
         !has_lost || !is_growth
     }
 
     /// The seats that an order leads to.
-    fn target(&self, order: Order) -> Result<BTreeMap<NodeId, Seat>, Unfit> {
+    fn target(&self, order: LayoutOrder) -> Result<BTreeMap<NodeId, Seat>, Unfit> {
         let is_located =
-            self.change.as_ref().is_some_and(|it| matches!(it.order, Order::Locate { .. }));
+            self.change.as_ref().is_some_and(|it| matches!(it.order, LayoutOrder::Locate { .. }));
         let base = match order {
-            Order::Locate { .. } => self.goal(),
+            LayoutOrder::Locate { .. } => self.goal(),
             // A change of zones must not hold up a more urgent order. The members order it again.
             _ if is_located => &self.seats,
             _ => self.goal(),
@@ -266,10 +271,10 @@ impl Seats {
             };
         let will_have = seat_in(&seats, order.node());
         match order {
-            Order::Replace { old, new, .. } if old == new => return Err(Unfit::Member),
+            LayoutOrder::Replace { old, new, .. } if old == new => return Err(Unfit::Member),
             // The order was given twice, and is carried out already.
-            Order::Replace { old, new, .. } if self.past.contains(&old) && self.has(new) => {}
-            Order::Replace { old, new, zone } => {
+            LayoutOrder::Replace { old, new, .. } if self.past.contains(&old) && self.has(new) => {}
+            LayoutOrder::Replace { old, new, zone } => {
                 let (name, seat) = had(old).ok_or(Unfit::NoMember)?;
                 if seats.get(&name).is_none_or(|seat| seat.node != new) {
                     is_new(new)?;
@@ -279,26 +284,29 @@ impl Seats {
                     seats.insert(name, Seat::new(new, since, weight, zone));
                 }
             }
-            Order::Join { .. } if will_have.is_some() => {}
-            Order::Join { node, weight, zone } => {
+            LayoutOrder::Join { .. } if will_have.is_some() => {}
+            LayoutOrder::Join { node, weight, zone } => {
                 // A member that was about to leave stays.
                 let stays = had(node);
                 let (name, seat) = stays.unwrap_or((node, Seat::new(node, since, weight, zone)));
                 stays.map_or_else(|| is_new(node), |_| Ok(()))?;
                 seats.insert(name, seat);
             }
-            Order::Drain(node) | Order::Remove(node) => match (will_have, had(node)) {
+            LayoutOrder::Drain(node) | LayoutOrder::Remove(node) => match (will_have, had(node)) {
                 (Some((name, _)), None) => call_off(&mut seats, name),
                 (Some((name, _)), Some(_)) => drop(seats.remove(&name)),
                 (None, None) if !self.past.contains(&node) => return Err(Unfit::NoMember),
                 (None, _) => {}
             },
-            Order::Weigh { .. } | Order::Rest(_) | Order::Wake(_) | Order::Locate { .. } => {
+            LayoutOrder::Weigh { .. }
+            | LayoutOrder::Rest(_)
+            | LayoutOrder::Wake(_)
+            | LayoutOrder::Locate { .. } => {
                 let (name, seat) = will_have.ok_or(Unfit::NoMember)?;
                 let seat = match order {
-                    Order::Weigh { weight, .. } => Seat { weight, ..seat },
-                    Order::Locate { zone, .. } => Seat { zone, ..seat },
-                    _ => Seat { rests: matches!(order, Order::Rest(_)), ..seat },
+                    LayoutOrder::Weigh { weight, .. } => Seat { weight, ..seat },
+                    LayoutOrder::Locate { zone, .. } => Seat { zone, ..seat },
+                    _ => Seat { rests: matches!(order, LayoutOrder::Rest(_)), ..seat },
                 };
                 seats.insert(name, seat);
             }
@@ -311,16 +319,20 @@ impl Seats {
 
     /// Whether an order may join the change under way. An operator's order may. A member's own order waits
     /// for any change but one of its kind: else the goal would keep changing, and no copying would end.
-    fn has_its_turn(&self, order: Order) -> bool {
+    fn has_its_turn(&self, order: LayoutOrder) -> bool {
         let Some(change) = &self.change else { return true };
         match order {
-            Order::Rest(_) | Order::Wake(_) if matches!(change.order, Order::Locate { .. }) => true,
-            // Also for a resting member that was about to wake and is away again.
-            Order::Rest(node) => {
-                matches!(change.order, Order::Rest(_)) || self.resting().contains(&node)
+            LayoutOrder::Rest(_) | LayoutOrder::Wake(_)
+                if matches!(change.order, LayoutOrder::Locate { .. }) =>
+            {
+                true
             }
-            Order::Wake(node) => self.is_put_to_rest(node),
-            Order::Locate { .. } => matches!(change.order, Order::Locate { .. }),
+            // Also for a resting member that was about to wake and is away again.
+            LayoutOrder::Rest(node) => {
+                matches!(change.order, LayoutOrder::Rest(_)) || self.resting().contains(&node)
+            }
+            LayoutOrder::Wake(node) => self.is_put_to_rest(node),
+            LayoutOrder::Locate { .. } => matches!(change.order, LayoutOrder::Locate { .. }),
             _ => true,
         }
     }
@@ -342,13 +354,13 @@ impl Seats {
             return None;
         }
         let mut next = Self { version: self.version + 1, ..self.clone() };
-        if change.phase == Phase::Copy && !copiers.is_empty() {
+        if change.phase == ChangePhase::Copy && !copiers.is_empty() {
             let mut seats = change.seats.clone();
             // A newcomer votes as a member only after it has copied again since this version [R4].
             let new = seats.values_mut().filter(|seat| !self.has(seat.node));
             new.for_each(|seat| seat.since = next.version);
-            let (phase, copied) = (Phase::Joint, BTreeSet::new());
-            next.change = Some(Change { seats, phase, copied, ..change.clone() });
+            let (phase, copied) = (ChangePhase::Joint, BTreeSet::new());
+            next.change = Some(LayoutTransition { seats, phase, copied, ..change.clone() });
             return Some(next);
         }
         next.past.extend(self.leavers());
@@ -361,8 +373,12 @@ impl Seats {
     /// The next version, in which the old replicas decide alone again. `None`: they already do.
     #[must_use]
     pub fn stepped_back(&self) -> Option<Self> {
-        let change = self.change.as_ref().filter(|change| change.phase == Phase::Joint)?;
-        let change = Change { phase: Phase::Copy, copied: BTreeSet::new(), ..change.clone() };
+        let change = self.change.as_ref().filter(|change| change.phase == ChangePhase::Joint)?;
+        let change = LayoutTransition {
+            phase: ChangePhase::Copy,
+            copied: BTreeSet::new(),
+            ..change.clone()
+        };
         Some(Self { version: self.version + 1, change: Some(change), ..self.clone() })
     }
 }
@@ -386,24 +402,24 @@ mod tests {
     const KEPT: fn(NodeId) -> bool = |_| false;
     const LOST: fn(NodeId) -> bool = |_| true;
 
-    fn replace(old: u64, new: u64) -> Order {
-        Order::Replace { old: NodeId(old), new: NodeId(new), zone: None }
+    fn replace(old: u64, new: u64) -> LayoutOrder {
+        LayoutOrder::Replace { old: NodeId(old), new: NodeId(new), zone: None }
     }
 
-    fn join(node: u64) -> Order {
-        Order::Join { node: NodeId(node), weight: 1, zone: None }
+    fn join(node: u64) -> LayoutOrder {
+        LayoutOrder::Join { node: NodeId(node), weight: 1, zone: None }
     }
 
-    fn weigh(node: u64, weight: u8) -> Order {
-        Order::Weigh { node: NodeId(node), weight }
+    fn weigh(node: u64, weight: u8) -> LayoutOrder {
+        LayoutOrder::Weigh { node: NodeId(node), weight }
     }
 
-    fn rest(node: u64) -> Order {
-        Order::Rest(NodeId(node))
+    fn rest(node: u64) -> LayoutOrder {
+        LayoutOrder::Rest(NodeId(node))
     }
 
-    fn remove(node: u64) -> Order {
-        Order::Remove(NodeId(node))
+    fn remove(node: u64) -> LayoutOrder {
+        LayoutOrder::Remove(NodeId(node))
     }
 
     /// The next version, after all nodes have copied what this phase asks of them.
@@ -502,7 +518,8 @@ mod tests {
 
     #[test]
     fn all_that_is_ordered_meanwhile_is_one_change() {
-        let orders = [join(8), Order::Drain(NodeId(2)), weigh(3, 4), remove(5), replace(1, 9)];
+        let orders =
+            [join(8), LayoutOrder::Drain(NodeId(2)), weigh(3, 4), remove(5), replace(1, 9)];
         let change = |seats: Seats, order| seats.ordered(order, KEPT).unwrap();
         let after = carried_out(&orders.into_iter().fold(seats(1..6), change));
         let is = |(name, seat): (&NodeId, &Seat)| (name.0, seat.node.0, seat.weight);
@@ -563,7 +580,7 @@ mod tests {
         let two = copied(&one).ordered(join(9), KEPT).unwrap();
         assert_eq!(two.newcomers().collect::<Vec<_>>(), [8, 9].map(NodeId));
         let change = two.change.as_ref().unwrap();
-        assert_eq!((change.phase, change.began), (Phase::Copy, 2));
+        assert_eq!((change.phase, change.began), (ChangePhase::Copy, 2));
         assert_eq!(two.ordered(join(8), KEPT).unwrap(), two, "that is under way");
         assert!(carried_out(&two).members().eq([1, 8, 9].map(NodeId)));
         // One newcomer is lost: the other one goes on, and begins anew with the share of both.
@@ -578,7 +595,7 @@ mod tests {
     #[test]
     fn the_share_of_a_leaving_member_goes_to_the_remaining_ones() {
         let before = seats(1..8);
-        let joint = before.ordered(Order::Drain(NodeId(3)), KEPT).unwrap();
+        let joint = before.ordered(LayoutOrder::Drain(NodeId(3)), KEPT).unwrap();
         let copiers = Placement::new(&joint).copiers();
         assert_eq!(copiers, [1, 2, 4, 5, 6, 7].map(NodeId).into(), "all get a part of it");
         let after = carried_out(&joint);
@@ -614,7 +631,7 @@ mod tests {
         let homes = |it: &Placement| it.homes().map(|it| it.replicas()).collect::<Vec<_>>();
         assert_eq!(homes(&was), homes(&rests), "records stay where they are");
         // A member that returns gets its old share, and copies all of it.
-        let joint = resting.ordered(Order::Wake(NodeId(3)), KEPT).unwrap();
+        let joint = resting.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), [NodeId(3)].into());
         let after = carried_out(&joint);
         assert_eq!((&after.seats, after.resting()), (&before.seats, BTreeSet::new()));
@@ -627,7 +644,7 @@ mod tests {
     fn g19_a_returning_member_is_a_replica_at_once_beside_two_others() {
         let [a, b, c] = [1, 2, 3].map(NodeId);
         let rested = carried_out(&seats(1..4).ordered(rest(3), KEPT).unwrap());
-        let returns = rested.ordered(Order::Wake(c), KEPT).unwrap();
+        let returns = rested.ordered(LayoutOrder::Wake(c), KEPT).unwrap();
         let sets = |seats: &Seats, wanted| -> Vec<BTreeSet<NodeId>> {
             let view = Placement::new(seats).view_of_slot(0, wanted);
             view.sets().iter().map(|set| set.iter().copied().collect()).collect()
@@ -654,7 +671,7 @@ mod tests {
     #[test]
     fn a_member_rests_again_when_its_return_is_called_off() {
         let rested = carried_out(&seats(1..4).ordered(rest(3), KEPT).unwrap());
-        let returns = rested.ordered(Order::Wake(NodeId(3)), KEPT).unwrap();
+        let returns = rested.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
         assert_eq!(returns.seat_of(NodeId(3)).map(|seat| seat.returns), Some(returns.version));
         let other = returns.ordered(replace(3, 9), KEPT).unwrap();
         let off = other.ordered(remove(9), KEPT).unwrap();
@@ -662,7 +679,7 @@ mod tests {
         let after = carried_out(&off);
         assert_eq!((after.returning(), after.resting()), (None, [NodeId(3)].into()));
         // When it is back once more, it goes on with what it has.
-        let again = off.ordered(Order::Wake(NodeId(3)), KEPT).unwrap();
+        let again = off.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
         assert_eq!(again.seat_of(NodeId(3)), returns.seat_of(NodeId(3)));
         assert!(carried_out(&again).resting().is_empty());
     }
@@ -682,7 +699,7 @@ mod tests {
         assert_eq!(is_put_to_rest(&joint), [false, true]);
         let resting = carried_out(&joint);
         assert_eq!(is_put_to_rest(&resting), [false, true]);
-        let waking = resting.ordered(Order::Wake(NodeId(3)), KEPT).unwrap();
+        let waking = resting.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
         assert_eq!(is_put_to_rest(&waking), [false, false]);
     }
 
@@ -692,7 +709,7 @@ mod tests {
         let one = seats(1..5).ordered(rest(3), KEPT).unwrap();
         let two = one.ordered(rest(2), KEPT).unwrap();
         assert_eq!(carried_out(&two).resting(), [2, 3].map(NodeId).into());
-        let back = two.ordered(Order::Wake(NodeId(3)), KEPT).unwrap();
+        let back = two.ordered(LayoutOrder::Wake(NodeId(3)), KEPT).unwrap();
         assert_eq!(carried_out(&back).resting(), [NodeId(2)].into());
         for order in [replace(1, 8), join(8), remove(2), weigh(1, 3)] {
             let next = one.ordered(order, KEPT).unwrap();
@@ -708,8 +725,10 @@ mod tests {
 
     #[test]
     fn a_member_says_itself_where_its_machine_stands() {
-        let locate =
-            |node, zone: &str| Order::Locate { node: NodeId(node), zone: Zone::parse(zone).ok() };
+        let locate = |node, zone: &str| LayoutOrder::Locate {
+            node: NodeId(node),
+            zone: Zone::parse(zone).ok(),
+        };
         let (one, two) = (locate(1, "hall-1"), locate(2, "hall-1"));
         let before = seats(1..5);
         let change = |seats: Seats, order| seats.ordered(order, KEPT).unwrap();
@@ -740,7 +759,8 @@ mod tests {
     #[test]
     fn an_order_given_twice_is_carried_out_once() {
         let before = seats(1..5);
-        for order in [replace(1, 8), join(8), remove(1), Order::Drain(NodeId(1)), weigh(1, 3)] {
+        for order in [replace(1, 8), join(8), remove(1), LayoutOrder::Drain(NodeId(1)), weigh(1, 3)]
+        {
             let joint = before.ordered(order, KEPT).unwrap();
             assert_eq!(joint.ordered(order, KEPT).unwrap(), joint, "{order:?}");
             let after = carried_out(&joint);

@@ -2,7 +2,7 @@
 //! (acceptors) of a record follow from the same slots, and may be members that rest. Replicas and homes are
 //! spread over the zones of the members' machines.
 
-use super::changes::Phase;
+use super::changes::ChangePhase;
 use super::seats::{Seat, Seats};
 use super::view::{View, ViewId};
 use crate::base::ids::{Generation, NodeId};
@@ -13,10 +13,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Nodes in preference order.
-type Order = Vec<NodeId>;
+type ReplicaOrder = Vec<NodeId>;
 
 /// The members in a slot's order of preference: the current ones and, during a change, the next ones.
-type Orders = (Order, Option<Order>);
+type Orders = (ReplicaOrder, Option<ReplicaOrder>);
 
 /// Which node replicates what under one version of the layout. Computed once, because every request needs it.
 #[derive(Clone, Debug)]
@@ -54,11 +54,11 @@ impl Placement {
             true => (0..seats.slots).map(|slot| orders(slot, false)).collect(),
             false => all.clone(),
         };
-        let decided_before = seats.change.as_ref().is_none_or(|it| it.phase == Phase::Copy);
+        let decided_before = seats.change.as_ref().is_none_or(|it| it.phase == ChangePhase::Copy);
         let id = seats.id();
         let nodes = |seats: &BTreeMap<NodeId, Seat>| seats.values().map(|it| it.node).collect();
-        let mut sets: Vec<Order> = vec![nodes(&seats.seats)];
-        let next: Option<Order> = next.map(nodes).filter(|next| is_other(next, &sets[0]));
+        let mut sets: Vec<ReplicaOrder> = vec![nodes(&seats.seats)];
+        let next: Option<ReplicaOrder> = next.map(nodes).filter(|next| is_other(next, &sets[0]));
         sets.extend(next);
         let members = View::new(id, sets);
         let members = if decided_before { members.decided_before() } else { members };
@@ -67,7 +67,7 @@ impl Placement {
         let stays = |node| seats.goal().values().any(|seat| seat.node == node && !seat.rests);
         let returning = seats.returning().map(|node| (node, stays(node)));
         let mut new = Self { id, awake, all, decided_before, homes, members, newcomers, returning };
-        let group = |set: &Order| set.iter().copied().collect::<BTreeSet<NodeId>>();
+        let group = |set: &ReplicaOrder| set.iter().copied().collect::<BTreeSet<NodeId>>();
         let homes = new.numbers().map(|slot| new.homes_in(slot));
         let homes: BTreeMap<Vec<BTreeSet<NodeId>>, View> =
             homes.map(|view| (view.sets().iter().map(group).collect(), view)).collect();
@@ -127,7 +127,7 @@ impl Placement {
         wanted: impl Fn(usize) -> usize,
     ) -> View {
         let (now, next) = &orders[usize::from(slot)];
-        let first = |order: &Order| -> Order {
+        let first = |order: &ReplicaOrder| -> ReplicaOrder {
             order.iter().take(wanted(order.len()).max(1)).copied().collect()
         };
         let mut sets = vec![first(now)];
@@ -181,7 +181,7 @@ impl Placement {
 }
 
 /// Whether two lists have different nodes, whatever their order.
-fn is_other(next: &Order, now: &Order) -> bool {
+fn is_other(next: &ReplicaOrder, now: &ReplicaOrder) -> bool {
     next.len() != now.len() || next.iter().any(|node| !now.contains(node))
 }
 
@@ -189,7 +189,7 @@ fn is_other(next: &Order, now: &Order) -> bool {
 /// little. The first node of each zone comes before the second of any, and so on, which spreads copies over
 /// zones; a node without a zone counts as a zone of its own. A seat of weight n draws n hashes, so it comes
 /// first n times as often as one of weight 1. `rests`: include members that rest.
-fn order(seats: &BTreeMap<NodeId, Seat>, slot: u16, rests: bool) -> Order {
+fn order(seats: &BTreeMap<NodeId, Seat>, slot: u16, rests: bool) -> ReplicaOrder {
     let best =
         |name: &NodeId, weight: u8| (0..weight.max(1)).map(|draw| rank(slot, *name, draw)).max();
     let among = seats.iter().filter(|(_, seat)| rests || !seat.rests);
@@ -221,7 +221,7 @@ fn rank(slot: u16, seat: NodeId, draw: u8) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::changes::Order;
+    use crate::layout::changes::LayoutOrder;
     use crate::layout::members::Layout;
     use proptest::prelude::*;
 
@@ -349,7 +349,7 @@ mod tests {
         ) {
             let before = in_zones(1..=count, zones);
             let zone = before.seats[&NodeId(1)].zone;
-            let order = Order::Join { node: NodeId(new), weight: 2, zone };
+            let order = LayoutOrder::Join { node: NodeId(new), weight: 2, zone };
             let joins = before.ordered(order, |_| false).expect("it is new");
             prop_assert_eq!(Placement::new(&joins).copiers(), BTreeSet::from([NodeId(new)]));
         }

@@ -14,7 +14,7 @@
 //! even number of replicas and fewer than wanted, it counts as a replica at once: a majority stays as large
 //! as before, so each one with it includes another replica that knows what was decided without it.
 
-use super::changes::Change;
+use super::changes::LayoutTransition;
 use super::members::Layout;
 use super::view::ViewId;
 use crate::base::ids::NodeId;
@@ -61,7 +61,7 @@ pub struct Seats {
     /// The seats, by name.
     pub seats: BTreeMap<NodeId, Seat>,
     /// The change under way.
-    pub change: Option<Change>,
+    pub change: Option<LayoutTransition>,
     /// Nodes that once had a seat. They never get one again, because their data is outdated [R15].
     pub past: BTreeSet<NodeId>,
     /// The last version in which members with lost disks were given up; 0: none were.

@@ -16,7 +16,7 @@ const STARTS_MAX: usize = 64;
 
 /// A start of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Start {
+pub struct NodeStart {
     /// The node's boot number.
     pub boot: Boot,
     /// Random: two copies of one folder start with the same boot number, but never with the same `life`.
@@ -25,7 +25,7 @@ pub struct Start {
     pub commit: u64,
 }
 
-impl Start {
+impl NodeStart {
     /// Whether both are the same start, however many commits each one counts.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
@@ -48,7 +48,7 @@ impl Start {
 
 /// A node's own starts in its folder: the last ones that other members may have heard of, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Starts(Vec<Start>);
+pub struct Starts(Vec<NodeStart>);
 
 impl Starts {
     /// Notes the last commit of a start, as found in the folder.
@@ -57,14 +57,14 @@ impl Starts {
             Some(last) if last.boot == boot => last.commit = commit,
             // That start was never reported, or the folder is older than this list.
             Some(_) => {}
-            None => self.0.push(Start { boot, life: 0, commit }),
+            None => self.0.push(NodeStart { boot, life: 0, commit }),
         }
     }
 
     /// The list to keep when the node starts again: with the last commit of the start before, or with its
     /// first start.
     #[must_use]
-    pub fn after(mut self, last: Option<(Boot, u64)>, start: Start) -> Self {
+    pub fn after(mut self, last: Option<(Boot, u64)>, start: NodeStart) -> Self {
         match last {
             Some((boot, commit)) => self.end(boot, commit),
             None => self.begin(start),
@@ -73,7 +73,7 @@ impl Starts {
     }
 
     /// Notes a start. This has to be durable before another node is told of it.
-    pub fn begin(&mut self, start: Start) {
+    pub fn begin(&mut self, start: NodeStart) {
         if self.0.len() >= STARTS_MAX {
             self.0.remove(0);
         }
@@ -82,14 +82,14 @@ impl Starts {
 
     /// Whether other members may have been told of a start.
     #[must_use]
-    pub fn knows(&self, start: &Start) -> bool {
+    pub fn knows(&self, start: &NodeStart) -> bool {
         self.0.iter().any(|known| known.is_same(start))
     }
 
     /// Whether another member remembers something of this node that its folder lacks: then the folder is an
     /// older copy, and the node must not vote.
     #[must_use]
-    pub fn lacks(&self, remembered: &Start) -> bool {
+    pub fn lacks(&self, remembered: &NodeStart) -> bool {
         match self.0.iter().find(|start| start.boot == remembered.boot) {
             Some(start) => !start.is_same(remembered) || remembered.commit > start.commit,
             // A start from before this list proves nothing: the member that remembers it was away for long.

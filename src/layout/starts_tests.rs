@@ -28,8 +28,8 @@ enum Event {
 struct World {
     folder: Folder,
     /// What each of the others remembers.
-    fellows: [Option<Start>; 2],
-    running: Option<Start>,
+    fellows: [Option<NodeStart>; 2],
+    running: Option<NodeStart>,
     copy: Option<Folder>,
     lives: u64,
     /// The members that know of more than the copy has.
@@ -52,13 +52,13 @@ impl World {
         if reached == [false; 2] {
             return Ok(false);
         }
-        let start = Start { boot: Boot(folder.boot), life: self.lives, commit: folder.commit };
+        let start = NodeStart { boot: Boot(folder.boot), life: self.lives, commit: folder.commit };
         folder.starts.begin(start);
         folder.commit += 1;
         let mut votes = false;
         for at in 0..2 {
             if reached[at] && told[at] {
-                let now = Start::remember(self.fellows[at], start);
+                let now = NodeStart::remember(self.fellows[at], start);
                 assert!(now.is_same(&start), "nobody else starts this node");
                 self.fellows[at] = Some(now);
                 self.ahead[at] = true;
@@ -90,7 +90,7 @@ proptest! {
     #[test]
     fn h4_an_older_copy_is_found_out_and_nobody_else_is(events in events(), idle in 0..4_u64) {
         let mut world = World::default();
-        let first = Start { boot: Boot(1), life: 0, commit: 1 };
+        let first = NodeStart { boot: Boot(1), life: 0, commit: 1 };
         world.folder.boot = 1;
         world.folder.commit = 1;
         world.folder.starts.begin(first);
@@ -102,9 +102,9 @@ proptest! {
                 }
                 Event::Tells { fellow } => {
                     if let Some(start) = world.running {
-                        let now = Start { commit: world.folder.commit, ..start };
+                        let now = NodeStart { commit: world.folder.commit, ..start };
                         let known = world.fellows[fellow];
-                        world.fellows[fellow] = Some(Start::remember(known, now));
+                        world.fellows[fellow] = Some(NodeStart::remember(known, now));
                         let copied = world.copy.as_ref().map_or(0, |copy| copy.commit);
                         world.ahead[fellow] |= now.commit > copied;
                     }
@@ -132,20 +132,20 @@ proptest! {
 #[test]
 fn a_start_older_than_the_stored_history_is_not_reported_as_missing() {
     let mut starts = Starts::default();
-    let start = |boot| Start { boot: Boot(boot), life: boot * 7, commit: boot };
+    let start = |boot| NodeStart { boot: Boot(boot), life: boot * 7, commit: boot };
     (1..=100).for_each(|boot| starts.begin(start(boot)));
     assert!(!starts.lacks(&start(3)), "older than what the folder remembers");
     assert!(!starts.lacks(&start(100)));
     assert!(starts.lacks(&start(101)));
-    assert!(starts.lacks(&Start { life: 1, ..start(99) }), "another start of that number");
-    assert!(starts.lacks(&Start { commit: 100, ..start(99) }), "commits that are gone");
+    assert!(starts.lacks(&NodeStart { life: 1, ..start(99) }), "another start of that number");
+    assert!(starts.lacks(&NodeStart { commit: 100, ..start(99) }), "commits that are gone");
 }
 
 #[test]
 fn of_two_starts_with_one_number_the_first_is_remembered() {
-    let first = Start { boot: Boot(4), life: 1, commit: 10 };
-    let second = Start { boot: Boot(4), life: 2, commit: 99 };
-    assert_eq!(Start::remember(Some(first), second), first);
-    assert_eq!(Start::remember(Some(first), Start { commit: 5, ..first }), first);
-    assert_eq!(Start::remember(Some(first), Start { boot: Boot(5), ..second }).life, 2);
+    let first = NodeStart { boot: Boot(4), life: 1, commit: 10 };
+    let second = NodeStart { boot: Boot(4), life: 2, commit: 99 };
+    assert_eq!(NodeStart::remember(Some(first), second), first);
+    assert_eq!(NodeStart::remember(Some(first), NodeStart { commit: 5, ..first }), first);
+    assert_eq!(NodeStart::remember(Some(first), NodeStart { boot: Boot(5), ..second }).life, 2);
 }

@@ -5,9 +5,9 @@ use super::version_floor::Floors;
 use super::wire::Version;
 use crate::base::limits::PULL_RECORDS_BYTES_MAX;
 use crate::base::seams::Spawn;
-use crate::protocol::record::{RecordKey, State};
+use crate::protocol::record::{RecordKey, RecordState};
 use crate::protocol::register::{Accepted, Acceptor, Ballot, Floor};
-use crate::store::{Corrupt, ReadError, Refused, RowOp, Store, Table, Ticket, WriteClass};
+use crate::store::{Corrupt, NoRoom, ReadError, RowOp, Store, Table, Ticket, WriteClass};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -32,11 +32,11 @@ type NamedAcceptor = (RecordKey, Acceptor);
 #[derive(Debug)]
 pub(super) struct Mute(pub(super) &'static str);
 
-impl From<Refused> for Mute {
-    fn from(refused: Refused) -> Self {
+impl From<NoRoom> for Mute {
+    fn from(refused: NoRoom) -> Self {
         Self(match refused {
-            Refused::DiskFull => "the disk is full",
-            Refused::Full => "too many writes are waiting for the disk",
+            NoRoom::DiskFull => "the disk is full",
+            NoRoom::Full => "too many writes are waiting for the disk",
         })
     }
 }
@@ -72,7 +72,7 @@ struct Damage {
 }
 
 /// States on their way to the disk, each with its number of unfinished writes.
-type Pending = BTreeMap<RecordKey, (Acceptor, usize)>;
+type PendingVotes = BTreeMap<RecordKey, (Acceptor, usize)>;
 
 /// The acceptors of this node.
 pub(super) struct Acceptors {
@@ -81,7 +81,7 @@ pub(super) struct Acceptors {
     floors: Arc<Floors>,
     /// States that are not durable yet: the next request builds on them. Each is handed to the store under
     /// this lock, so the store writes them in the order in which they were made.
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingVotes>,
     /// Names whose rows cannot be read here.
     damaged: Mutex<BTreeMap<RecordKey, Damage>>,
 }
@@ -92,7 +92,7 @@ impl Acceptors {
         Arc::new(Self { store, spawn, floors, pending, damaged })
     }
 
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+    fn pending(&self) -> MutexGuard<'_, PendingVotes> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -235,8 +235,9 @@ impl Acceptors {
         let (mut floor, mut ops, mut removed) = (Floor::default(), Vec::new(), Vec::new());
         for (key, version) in names {
             let state = self.load(&key)?;
-            let is_free =
-                |it: &Accepted| (it.record.state, it.record.version) == (State::Free, version);
+            let is_free = |it: &Accepted| {
+                (it.record.state, it.record.version) == (RecordState::Free, version)
+            };
             if pending.contains_key(&key) || !state.accepted.as_ref().is_none_or(is_free) {
                 continue;
             }
@@ -403,7 +404,8 @@ mod tests {
                 ..SubscriptionSet::default()
             });
             let generation = Generation([n; 16]);
-            let record = Arc::new(Record { generation, version: 1, state: State::Live, value });
+            let record =
+                Arc::new(Record { generation, version: 1, state: RecordState::Live, value });
             let key = RecordKey::new(Kind::Readers, std::str::from_utf8(&[b'a' + n]).unwrap());
             let accept = |it: &mut Acceptor| it.accept(Ballot::default(), record);
             acceptors.ask(&key, WriteClass::Reserve, accept).await.unwrap().unwrap();

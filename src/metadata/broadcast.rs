@@ -3,7 +3,7 @@
 use super::homes::Homes;
 use super::index::is_long_over;
 use super::registers::ChangeError;
-use super::wire::{Named, Question, Reply, Version};
+use super::wire::{Named, Question, RegisterReply, Version};
 use crate::base::clock::Clock;
 use crate::base::ids::NodeId;
 use crate::base::limits::{
@@ -85,7 +85,7 @@ impl Homes {
             }
             let told = tokio::time::timeout_at(began + time, answers.recv()).await;
             let Ok(Some((node, reply))) = told else { break };
-            if let Some(Reply::Learned) = reply {
+            if let Some(RegisterReply::Learned) = reply {
                 knowing.insert(node);
                 awaited.remove(&node);
             } else if !revokes {
@@ -194,7 +194,8 @@ impl Homes {
         loop {
             let question = Question::News { feed: place.feed, after: place.after };
             let began_ms = self.parts.clock.boottime_ms();
-            let Reply::News { feed, upto, changed, clocks } = self.ask(node, &question).await?
+            let RegisterReply::News { feed, upto, changed, clocks } =
+                self.ask(node, &question).await?
             else {
                 return None;
             };
@@ -238,7 +239,7 @@ impl Homes {
 
     /// Compares all records by digest and takes over what is newer there.
     async fn compare_with(self: &Arc<Self>, node: NodeId, compare: Compare) -> Option<()> {
-        let Reply::Digests(theirs) = self.ask(node, &Question::Digests).await? else {
+        let RegisterReply::Digests(theirs) = self.ask(node, &Question::Digests).await? else {
             return None;
         };
         let ours = self.parts.catalog.digests();
@@ -248,7 +249,8 @@ impl Homes {
             if ours.get(usize::from(bucket)) == theirs.get(usize::from(bucket)) {
                 continue;
             }
-            let Reply::Versions(versions) = self.ask(node, &Question::Versions(bucket)).await?
+            let RegisterReply::Versions(versions) =
+                self.ask(node, &Question::Versions(bucket)).await?
             else {
                 return None;
             };
@@ -286,7 +288,8 @@ impl Homes {
     async fn pull(self: &Arc<Self>, node: NodeId, mut wanted: Vec<RecordKey>) -> Option<()> {
         while !wanted.is_empty() {
             let some: Vec<RecordKey> = wanted.iter().take(PULL_RECORDS_MAX).cloned().collect();
-            let Reply::Records(records) = self.ask(node, &Question::Pull(some.clone())).await?
+            let RegisterReply::Records(records) =
+                self.ask(node, &Question::Pull(some.clone())).await?
             else {
                 return None;
             };

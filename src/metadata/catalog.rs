@@ -2,14 +2,14 @@
 
 use super::index::{ByUser, Index};
 use super::recovering::each_row;
-use super::registers::OpenError;
+use super::registers::RegistersOpenError;
 use super::rows;
 use super::wire::Version;
 use crate::base::ids::{Generation, UserId};
 use crate::base::limits::{SWEEP_BATCH_MAX, TOMBSTONE_MS};
 use crate::base::names::{QueueName, SubscriptionName, TopicName, UserName};
 use crate::crdt::versioned::Versioned;
-use crate::protocol::record::{Kind, Record, RecordKey, State, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Value};
 use crate::store::{ReadError, ScannedRow, Table};
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -52,15 +52,15 @@ impl Catalog {
     /// is damaged is left out: other nodes send it again.
     ///
     /// # Errors
-    /// [`OpenError`] when the rows cannot be read, or when the row of the layout is damaged: the node must
+    /// [`RegistersOpenError`] when the rows cannot be read, or when the row of the layout is damaged: the node must
     /// not go by an earlier layout.
     ///
     /// [`Store::scan`]: crate::store::Store::scan
-    pub fn open(scan: impl Scan) -> Result<Arc<Self>, OpenError> {
+    pub fn open(scan: impl Scan) -> Result<Arc<Self>, RegistersOpenError> {
         let mut catalog = Self::new();
         let (mut damaged, mut taken) = (Vec::new(), Ok(()));
         each_row(&scan, Table::Records, |row_key, row| {
-            let take = || -> Result<(), OpenError> {
+            let take = || -> Result<(), RegistersOpenError> {
                 *catalog.is_partial.get_mut() |= row.is_none();
                 // The key may be damaged, too.
                 let key = match (rows::record_key(&row_key), &row) {
@@ -129,7 +129,7 @@ impl Catalog {
     /// The record of a name that is in use.
     #[must_use]
     pub fn live(&self, key: &RecordKey) -> Option<Arc<Record>> {
-        self.get(key).filter(|record| record.state == State::Live)
+        self.get(key).filter(|record| record.state == RecordState::Live)
     }
 
     /// A live user, by name.
@@ -232,14 +232,14 @@ impl Catalog {
 
     /// Whether a name is free at this very version.
     pub(super) fn is_free_at(&self, key: &RecordKey, version: u64) -> bool {
-        self.get(key).is_some_and(|it| (it.state, it.version) == (State::Free, version))
+        self.get(key).is_some_and(|it| (it.state, it.version) == (RecordState::Free, version))
     }
 
     /// Forgets a name that is free, unless it has changed.
     pub(super) fn forget_free(&self, key: &RecordKey, version: u64) {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         let is_it = |held: &Versioned<Arc<Record>>| {
-            held.version() == version && held.value().state == State::Free
+            held.version() == version && held.value().state == RecordState::Free
         };
         if index.records.get(key).is_some_and(is_it) {
             index.forget(key);
@@ -372,7 +372,7 @@ impl Catalog {
             from = Bound::Excluded(last.clone());
             let room = limit - kept.len();
             let wanted = |(key, record): &(RecordKey, Arc<Record>)| {
-                record.state == State::Live && keep(key, record)
+                record.state == RecordState::Live && keep(key, record)
             };
             kept.extend(stride.into_iter().filter(wanted).take(room));
         }

@@ -9,11 +9,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub(super) struct Feed {
     /// Drawn at random at each start: positions in the feed of an earlier run are not valid.
     pub(super) id: u64,
-    changes: Mutex<Changes>,
+    changes: Mutex<RecentChanges>,
 }
 
 #[derive(Default)]
-struct Changes {
+struct RecentChanges {
     /// How many changes were dropped, which is also the position of the first one in `list`.
     first: u64,
     list: VecDeque<(RecordKey, u64)>,
@@ -33,7 +33,7 @@ impl Feed {
         Self { id, changes: Mutex::default() }
     }
 
-    fn changes(&self) -> MutexGuard<'_, Changes> {
+    fn changes(&self) -> MutexGuard<'_, RecentChanges> {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -9,10 +9,10 @@ use super::catalog::Catalog;
 use super::homes::Homes;
 use super::registers::{ChangeError, Registers};
 use super::rows;
-use super::wire::{Freed, Named, Question, Reply, Version};
+use super::wire::{Freed, Named, Question, RegisterReply, Version};
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::{REGISTER_CALL_TIME, SWEEP_BATCH_MAX};
-use crate::protocol::record::{Kind, RecordKey, State};
+use crate::protocol::record::{Kind, RecordKey, RecordState};
 use crate::protocol::register::Accepted;
 use crate::store::{RowOp, ScannedKey, Store, Table, WriteClass};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -118,7 +118,7 @@ impl Homes {
         let mut answers = self.ask_all(&members, &question, REGISTER_CALL_TIME);
         let (mut told, mut words) = (0, vec![Freed::Yes; names.len()]);
         while let Some((_, reply)) = answers.recv().await {
-            let Some(Reply::Freed(said)) = reply else { return 0 };
+            let Some(RegisterReply::Freed(said)) = reply else { return 0 };
             if said.len() != words.len() {
                 return 0;
             }
@@ -143,7 +143,8 @@ impl Homes {
         let mut own = 0;
         let mut answers = self.ask_all(&members, &Question::Forget(names), REGISTER_CALL_TIME);
         while let Some((node, reply)) = answers.recv().await {
-            if let (true, Some(Reply::Forgotten(count))) = (node == self.parts.node, reply) {
+            if let (true, Some(RegisterReply::Forgotten(count))) = (node == self.parts.node, reply)
+            {
                 own = count;
             }
         }
@@ -182,7 +183,7 @@ impl Homes {
             }
             // If the record's row was damaged, the acceptor may have missed the deletion.
             let is_over = |held: &Accepted| {
-                (held.record.state, held.record.version) == (State::Free, version)
+                (held.record.state, held.record.version) == (RecordState::Free, version)
             };
             return match self.acceptors.read(key).await.map(|state| state.accepted) {
                 Ok(held) if held.as_ref().is_none_or(is_over) => Freed::Yes,
@@ -243,7 +244,7 @@ impl Homes {
         };
         let (old, sure): (Vec<_>, Vec<_>) = records.into_iter().partition(is_old);
         // Their homes are asked: a name may have ended since, and this node may have forgotten that.
-        let live = old.into_iter().filter(|(_, record)| record.state != State::Free);
+        let live = old.into_iter().filter(|(_, record)| record.state != RecordState::Free);
         let confirmed = live.map(|(key, _)| {
             let homes = Arc::clone(self);
             async move { homes.confirm(&key).await }
@@ -274,7 +275,7 @@ mod tests {
         let name = (0..).map(|n| format!("q{n}")).find(is_others).unwrap();
         let (key, draft) = queue(&name);
         one.change(key.clone(), 0, draft.clone()).await.unwrap();
-        let free = Draft { state: State::Free, value: Value::Nothing, ..draft };
+        let free = Draft { state: RecordState::Free, value: Value::Nothing, ..draft };
         one.change(key.clone(), 1, free).await.unwrap();
         let (homes, names) = (two.homes.clone(), vec![(key.clone(), 2)]);
         // While the disk is busy with this row, the acceptor's write for the name stays pending.
@@ -306,11 +307,11 @@ mod tests {
             epoch: 0,
         };
         let (generation, value) = (Generation([user; 16]), Value::ApiKey(api_key));
-        (RecordKey::new(Kind::ApiKey, id), Draft { generation, state: State::Live, value })
+        (RecordKey::new(Kind::ApiKey, id), Draft { generation, state: RecordState::Live, value })
     }
 
     fn freed(draft: &Draft) -> Draft {
-        Draft { generation: draft.generation, state: State::Free, value: Value::Nothing }
+        Draft { generation: draft.generation, state: RecordState::Free, value: Value::Nothing }
     }
 
     /// API keys that never expire were once remembered for ever.

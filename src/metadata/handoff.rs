@@ -4,7 +4,7 @@
 use super::broadcast::{Compare, FeedPosition};
 use super::homes::Homes;
 use super::registers::{ChangeError, Registers};
-use super::wire::{Question, Reply};
+use super::wire::{Question, RegisterReply};
 use crate::base::ids::NodeId;
 use crate::layout::view::ViewId;
 use crate::protocol::quorum;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 const CONFIRMED_AT_ONCE: usize = 32;
 
 /// The acceptor states of some names, and the name after which the next page begins.
-type Page = (Vec<(RecordKey, Acceptor)>, Option<RecordKey>);
+type VotePage = (Vec<(RecordKey, Acceptor)>, Option<RecordKey>);
 
 impl Registers {
     /// Removes what this node has promised and accepted for names that it is no home of, or becomes one of
@@ -48,7 +48,9 @@ impl Homes {
         let (to, mut after) = (self.parts.node, None);
         loop {
             let question = Question::Acceptors { view, to, after };
-            let Reply::Acceptors { floor, states, next } = self.ask(from, &question).await? else {
+            let RegisterReply::Acceptors { floor, states, next } =
+                self.ask(from, &question).await?
+            else {
                 return None;
             };
             for (key, vote) in self.acceptors.merge(floor, states).await.ok()? {
@@ -80,19 +82,19 @@ impl Homes {
         view: ViewId,
         to: NodeId,
         after: Option<RecordKey>,
-    ) -> Reply {
+    ) -> RegisterReply {
         let layouts = &self.parts.layouts;
         if layouts.now().votes_in != view || !layouts.is_settled() {
-            return Reply::Refused;
+            return RegisterReply::Refused;
         }
         let has_to_copy = |key: &RecordKey| {
             let view = self.view_of(key);
             view.has_to_copy(to) && view.before().has(self.parts.node)
         };
         let page = self.learnt_page(after.as_ref(), &has_to_copy).await;
-        let Some((mut states, next)) = page else { return Reply::Refused };
+        let Some((mut states, next)) = page else { return RegisterReply::Refused };
         states.retain(|(key, _)| has_to_copy(key));
-        Reply::Acceptors { floor: self.floors.get(), states, next }
+        RegisterReply::Acceptors { floor: self.floors.get(), states, next }
     }
 
     /// Whether a majority of a record's homes still has its disks. Otherwise the new homes decide what the
@@ -115,7 +117,7 @@ impl Homes {
         self: &Arc<Self>,
         after: Option<&RecordKey>,
         needed: &(dyn Fn(&RecordKey) -> bool + Send + Sync),
-    ) -> Option<Page> {
+    ) -> Option<VotePage> {
         let is_home = |key: &RecordKey| self.view_of(key).before().has(self.parts.node);
         let page = self.acceptors.page(after, is_home, needed).await.ok()?;
         let known =
@@ -144,10 +146,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::base::ids::Generation;
-    use crate::layout::changes::Order;
+    use crate::layout::changes::LayoutOrder;
     use crate::metadata::Draft;
     use crate::metadata::testing::{MEMBERS, Nodes, queue};
-    use crate::protocol::record::{Record, State, Value};
+    use crate::protocol::record::{Record, RecordState, Value};
     use crate::protocol::register::{Accepted, Ballot, Floor};
 
     /// Two members, of which the first has accepted a queue's record and is about to leave.
@@ -174,9 +176,10 @@ mod tests {
             let had = accepted(&decided, &key).await;
             leaves.homes.acceptors.merge(Floor::default(), had).await.unwrap();
             let layouts = &stays.homes.parts.layouts;
-            let next = layouts.now().seats.ordered(Order::Drain(MEMBERS[0]), |_| false).unwrap();
+            let next =
+                layouts.now().seats.ordered(LayoutOrder::Drain(MEMBERS[0]), |_| false).unwrap();
             let (generation, value) = (Generation([0; 16]), Value::Layout(next));
-            let draft = Draft { generation, state: State::Live, value };
+            let draft = Draft { generation, state: RecordState::Live, value };
             leaves.change(RecordKey::layout(), 0, draft).await.unwrap();
             let view = layouts.after(1).await.id;
             Self { leaves, stays, key, record, view, _nodes: nodes }
@@ -225,10 +228,10 @@ mod tests {
 
     /// Puts a layout into force in which a member is given up and replaced. Returns its view.
     async fn replace(all: &[Arc<Registers>], old: NodeId, new: NodeId) -> ViewId {
-        let order = Order::Replace { old, new, zone: None };
+        let order = LayoutOrder::Replace { old, new, zone: None };
         let next = all[0].homes.parts.layouts.now().seats.ordered(order, |_| true).unwrap();
         let (generation, value) = (Generation([0; 16]), Value::Layout(next.clone()));
-        let layout = Arc::new(Record { generation, version: 1, state: State::Live, value });
+        let layout = Arc::new(Record { generation, version: 1, state: RecordState::Live, value });
         for node in all {
             node.homes.learn(vec![(RecordKey::layout(), layout.clone())]).await.unwrap();
             node.homes.parts.layouts.after(1).await;

@@ -6,9 +6,9 @@ use super::catalog::Catalog;
 use super::changelog::Feed;
 use super::layouts::Layouts;
 use super::learner::Learning;
-use super::registers::{ChangeError, OpenError};
+use super::registers::{ChangeError, RegistersOpenError};
 use super::version_floor::Floors;
-use super::wire::{Named, Question, RECORDS_CALL, Reply, Version};
+use super::wire::{Named, Question, RECORDS_CALL, RegisterReply, Version};
 use crate::base::cluster_clock::ClusterClock;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::{FRESH_TIME, REGISTER_CALL_TIME};
@@ -75,7 +75,7 @@ pub(super) struct Homes {
     /// The latest layout version that has reached every node, also those that have left by it. A node that
     /// it has not reached has heard nothing for so long that it trusts none of its records.
     pub(super) known_layout: AtomicU64,
-    pub(super) listener: OnceLock<super::notices::Listener>,
+    pub(super) listener: OnceLock<super::notices::RecordListener>,
 }
 
 /// When this node last heard all that each member knew: the time (boottime, ms) before it asked.
@@ -90,10 +90,10 @@ pub(super) struct LastHeard {
 }
 
 /// The reply of one home; `None`: none that can be counted.
-pub(super) type HomeReply = (NodeId, Option<Reply>);
+pub(super) type HomeReply = (NodeId, Option<RegisterReply>);
 
 impl Homes {
-    pub(super) fn open(parts: HomesParts) -> Result<Arc<Self>, OpenError> {
+    pub(super) fn open(parts: HomesParts) -> Result<Arc<Self>, RegistersOpenError> {
         let feed = Arc::new(Feed::new((*parts.rng).u64()));
         let (store, floors) = (&parts.store, Arc::new(Floors::open(&parts.store)?));
         Ok(Arc::new(Self {
@@ -305,11 +305,16 @@ impl Homes {
     }
 
     /// Asks one other node.
-    pub(super) async fn ask(&self, node: NodeId, question: &Question) -> Option<Reply> {
+    pub(super) async fn ask(&self, node: NodeId, question: &Question) -> Option<RegisterReply> {
         self.ask_encoded(node, encode(question).into(), REGISTER_CALL_TIME).await
     }
 
-    async fn ask_encoded(&self, node: NodeId, body: Bytes, deadline: Duration) -> Option<Reply> {
+    async fn ask_encoded(
+        &self,
+        node: NodeId,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Option<RegisterReply> {
         let caller = self.parts.callers.get(node);
         let answer = caller.call(Class::Control, RECORDS_CALL, body, deadline).await.ok()?;
         postcard::from_bytes(&answer).ok()

@@ -6,7 +6,7 @@ use crate::base::ids::{Generation, UserId};
 use crate::base::limits::TOMBSTONE_MS;
 use crate::base::names::{QueueName, TopicName, UserName};
 use crate::crdt::versioned::{Clash, Versioned};
-use crate::protocol::record::{Kind, Phase, Record, RecordKey, State, Subscription, Value};
+use crate::protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Subscription, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -96,11 +96,11 @@ impl Index {
         self.buckets.turn(key, old.as_ref().map(|old| old.version), Some(record.version));
         if let Some(old) = &old {
             self.remove(key, old);
-            let goes_on = record.state != State::Free && record.generation == old.generation;
-            if is_stream(key.kind) && old.state != State::Free && !goes_on {
+            let goes_on = record.state != RecordState::Free && record.generation == old.generation;
+            if is_stream(key.kind) && old.state != RecordState::Free && !goes_on {
                 self.ended_streams.push(old.generation);
             }
-        } else if is_stream(key.kind) && record.state == State::Free {
+        } else if is_stream(key.kind) && record.state == RecordState::Free {
             // The earlier record may have been damaged here, so its data may still be there.
             self.ended_streams.push(record.generation);
         }
@@ -109,7 +109,7 @@ impl Index {
             self.end_credentials_if_gone(user.id);
         }
         self.judge_dependents(key, old.as_deref(), &record);
-        if record.state == State::Free
+        if record.state == RecordState::Free
             && let Some(end) = expires_ms(&record)
         {
             self.ended.insert((end, key.clone()));
@@ -131,8 +131,8 @@ impl Index {
 
     fn add(&mut self, key: &RecordKey, record: &Record) {
         match record.state {
-            State::Live => self.add_live(key, record),
-            State::Sealed => {
+            RecordState::Live => self.add_live(key, record),
+            RecordState::Sealed => {
                 self.sealed.insert(key.clone());
                 if is_stream(key.kind) {
                     self.streams.insert(record.generation, key.clone());
@@ -142,7 +142,7 @@ impl Index {
                     self.add_subscription(key, subscription);
                 }
             }
-            State::Free => _ = self.free.insert(key.clone()),
+            RecordState::Free => _ = self.free.insert(key.clone()),
         }
     }
 
@@ -200,7 +200,7 @@ impl Index {
             self.readers.remove(&record.generation);
             self.remove_subscription(key, subscription);
         }
-        if record.state != State::Live {
+        if record.state != RecordState::Live {
             return;
         }
         match &record.value {

@@ -6,7 +6,7 @@
 //! have ended [F22].
 
 use super::catalog::Catalog;
-use super::registers::{ChangeError, OpenError, Registers};
+use super::registers::{ChangeError, Registers, RegistersOpenError};
 use crate::base::ids::NodeId;
 use crate::layout::members::Layout;
 use crate::layout::placement::Placement;
@@ -59,7 +59,7 @@ impl InForce {
 
 /// How far this node has come with changes of the layout.
 #[derive(Clone, Copy, Debug, Default)]
-struct Progress {
+struct CopyProgress {
     /// The last version in which it has copied all it had to.
     copied: u64,
     /// The version that began the last change for which it has removed its old data as a new replica.
@@ -73,7 +73,7 @@ struct Progress {
 pub struct Pass(#[allow(dead_code, reason = "it is there to be dropped")] Arc<()>);
 
 #[derive(Clone)]
-struct Version {
+struct LayoutVersion {
     in_force: Arc<InForce>,
     pass: Arc<()>,
 }
@@ -83,8 +83,8 @@ pub struct Layouts {
     node: NodeId,
     /// Whether this node was a member when the cluster formed, and remembers all its votes since.
     is_born_member: bool,
-    progress: Mutex<Progress>,
-    now: watch::Sender<Version>,
+    progress: Mutex<CopyProgress>,
+    now: watch::Sender<LayoutVersion>,
     /// The passes of requests that were let in under earlier versions.
     before: Mutex<Vec<Weak<()>>>,
 }
@@ -93,39 +93,39 @@ impl Layouts {
     /// The layout of a node that knows only the first version.
     #[must_use]
     pub fn first(node: NodeId, layout: &Layout, is_member: bool) -> Arc<Self> {
-        Self::new(node, Seats::first(layout), is_member, Progress::default())
+        Self::new(node, Seats::first(layout), is_member, CopyProgress::default())
     }
 
     /// The layout as the node's folder has it. `is_member`: of the first one, with all its votes since.
     ///
     /// # Errors
-    /// [`OpenError`] when the folder cannot be read.
+    /// [`RegistersOpenError`] when the folder cannot be read.
     pub fn open(
         node: NodeId,
         first: &Layout,
         is_member: bool,
         (store, catalog): (&Store, &Catalog),
-    ) -> Result<Arc<Self>, OpenError> {
+    ) -> Result<Arc<Self>, RegistersOpenError> {
         let version = |key| match store.get(Table::Node, key)? {
             Some(row) => postcard::from_bytes(&row.bytes)
-                .map_err(|_| OpenError::Corrupt { kind: Kind::Layout }),
+                .map_err(|_| RegistersOpenError::Corrupt { kind: Kind::Layout }),
             None => Ok(0),
         };
         let progress =
-            Progress { copied: version(COPIED)?, room: version(ROOM)?, back: version(BACK)? };
+            CopyProgress { copied: version(COPIED)?, room: version(ROOM)?, back: version(BACK)? };
         let later = catalog.get(&RecordKey::layout()).and_then(|record| seats_of(&record).cloned());
         let seats = later.unwrap_or_else(|| Seats::first(first));
         Ok(Self::new(node, seats, is_member, progress))
     }
 
-    fn new(node: NodeId, seats: Seats, is_born_member: bool, progress: Progress) -> Arc<Self> {
+    fn new(node: NodeId, seats: Seats, is_born_member: bool, progress: CopyProgress) -> Arc<Self> {
         let in_force = Arc::new(in_force(node, seats, is_born_member, progress));
-        let now = watch::Sender::new(Version { in_force, pass: Arc::default() });
+        let now = watch::Sender::new(LayoutVersion { in_force, pass: Arc::default() });
         let (progress, before) = (Mutex::new(progress), Mutex::default());
         Arc::new(Self { node, is_born_member, progress, now, before })
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
+    fn progress(&self) -> MutexGuard<'_, CopyProgress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -222,7 +222,7 @@ impl Layouts {
             tracing::info!(version = seats.version, votes = next.votes_in == next.id, "new layout");
             let mut before = self.before.lock().unwrap_or_else(PoisonError::into_inner);
             before.push(Arc::downgrade(&now.pass));
-            *now = Version { in_force: Arc::new(next), pass: Arc::default() };
+            *now = LayoutVersion { in_force: Arc::new(next), pass: Arc::default() };
             true
         });
     }
@@ -257,7 +257,7 @@ fn seats_of(record: &Record) -> Option<&Seats> {
     }
 }
 
-fn in_force(node: NodeId, seats: Seats, is_born_member: bool, progress: Progress) -> InForce {
+fn in_force(node: NodeId, seats: Seats, is_born_member: bool, progress: CopyProgress) -> InForce {
     let votes = match seats.seat_of(node) {
         Some(seat) if seat.since == 1 => is_born_member,
         // A node that has not copied since it joined runs on an older copy of its folder [R4].

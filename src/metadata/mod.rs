@@ -60,5 +60,5 @@ pub use forget_names::Forgetting;
 pub use homes::HomesParts;
 pub(crate) use key_lock::KeyLocks;
 pub use layouts::Layouts;
-pub use registers::{ChangeError, Draft, OpenError, Registers};
+pub use registers::{ChangeError, Draft, Registers, RegistersOpenError};
 pub use wire::RECORDS_CALL;

@@ -5,7 +5,7 @@ use super::wire::Question;
 use crate::base::limits::REGISTER_CALL_TIME;
 
 /// Is called with each notice of another member.
-pub(super) type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
+pub(super) type RecordListener = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 impl Registers {
     /// Sends a notice to the other members, and does not wait for them.

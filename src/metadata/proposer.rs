@@ -3,13 +3,13 @@
 use super::homes::Homes;
 use super::index::is_single_use;
 use super::registers::ChangeError;
-use super::wire::{Question, Reply};
+use super::wire::{Question, RegisterReply};
 use crate::base::ids::NodeId;
 use crate::base::limits::REGISTER_TIME;
 use crate::base::rules::{Rule, rule_on};
 use crate::layout::view::View;
 use crate::protocol::quorum::reached;
-use crate::protocol::record::{Kind, Record, RecordKey, State, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Value};
 use crate::protocol::register::{Accepted, Ballot, Move, first_move, latest, next_move};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -210,15 +210,15 @@ impl Homes {
         let mut floor = 0;
         while let Some((node, reply)) = answers.recv().await {
             match reply {
-                Some(Reply::Promised(accepted)) => {
+                Some(RegisterReply::Promised(accepted)) => {
                     voters.insert(node);
                     told.extend(accepted);
                 }
-                Some(Reply::Vacant(version)) => {
+                Some(RegisterReply::Vacant(version)) => {
                     voters.insert(node);
                     floor = version.max(floor);
                 }
-                Some(Reply::Outbid(by)) => {
+                Some(RegisterReply::Outbid(by)) => {
                     self.counter.fetch_max(by.counter, Ordering::SeqCst);
                     outbid = true;
                 }
@@ -244,10 +244,10 @@ impl Homes {
         let (mut voters, mut outbid) = (BTreeSet::new(), false);
         while let Some((node, reply)) = answers.recv().await {
             match reply {
-                Some(Reply::Accepted) => {
+                Some(RegisterReply::Accepted) => {
                     voters.insert(node);
                 }
-                Some(Reply::Outbid(by)) => {
+                Some(RegisterReply::Outbid(by)) => {
                     self.counter.fetch_max(by.counter, Ordering::SeqCst);
                     outbid = true;
                 }
@@ -298,7 +298,7 @@ impl Homes {
         floor: u64,
     ) -> Result<(), ChangeError> {
         let is_over = |held: &Arc<Record>| {
-            held.state != State::Free
+            held.state != RecordState::Free
                 && key.kind != Kind::Layout
                 && (held.version < floor || !rule_on(Rule::IgnoranceEndsNothing))
         };
@@ -308,7 +308,7 @@ impl Homes {
         let free = Record {
             generation: held.generation,
             version: held.version + 1,
-            state: State::Free,
+            state: RecordState::Free,
             value,
         };
         self.learn(vec![(key.clone(), Arc::new(free))]).await
@@ -321,12 +321,12 @@ impl Homes {
         let mut read = Read::default();
         while let Some((node, reply)) = answers.recv().await {
             match reply {
-                Some(Reply::Held(accepted, forgotten)) => {
+                Some(RegisterReply::Held(accepted, forgotten)) => {
                     voters.insert(node);
                     read.floor = forgotten.max(read.floor);
                     read.told.extend(accepted.map(|accepted| (node, accepted)));
                 }
-                Some(Reply::OtherView) => _ = elsewhere.insert(node),
+                Some(RegisterReply::OtherView) => _ = elsewhere.insert(node),
                 _ => {}
             }
             if reached(view, &voters) {
@@ -372,7 +372,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::base::ids::Generation;
-    use crate::layout::changes::Order;
+    use crate::layout::changes::LayoutOrder;
     use crate::metadata::testing::{MEMBERS, Nodes, queue};
     use futures_util::FutureExt as _;
 
@@ -383,10 +383,11 @@ mod tests {
             let nodes = Nodes::default();
             MEMBERS.into_iter().for_each(|node| nodes.keep_news_from(node));
             let all = MEMBERS.map(|node| nodes.start(node));
-            let order = Order::Join { node: NodeId(3), weight: 1, zone: None };
+            let order = LayoutOrder::Join { node: NodeId(3), weight: 1, zone: None };
             let next = all[0].homes.parts.layouts.now().seats.ordered(order, |_| false).unwrap();
             let (generation, value) = (Generation([0; 16]), Value::Layout(next));
-            let record = Arc::new(Record { generation, version: 1, state: State::Live, value });
+            let record =
+                Arc::new(Record { generation, version: 1, state: RecordState::Live, value });
             let layout = vec![(RecordKey::layout(), record)];
             all[first].homes.learn(layout.clone()).await.unwrap();
 

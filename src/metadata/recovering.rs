@@ -2,12 +2,12 @@
 //! becomes the only one of all names, or when rows are damaged on a node that is the only home anyway.
 
 use super::catalog::{Catalog, Scan};
-use super::registers::OpenError;
+use super::registers::RegistersOpenError;
 use super::rows;
 use super::version_floor;
 use crate::base::ids::Generation;
 use crate::layout::seats::Seats;
-use crate::protocol::record::{Kind, Phase, Record, RecordKey, State, Value};
+use crate::protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
 use crate::protocol::register::{Accepted, Acceptor, Ballot, Floor};
 use crate::store::{ReadError, Row, RowOp, Table};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,8 +46,11 @@ impl StoredRegister {
 /// nothing can be read here any more. Sessions end: the homes that are gone may have revoked them.
 ///
 /// # Errors
-/// [`OpenError`], when the tables cannot be read.
-pub fn alone(scan: impl Scan, layout: &Seats) -> Result<(Vec<RowOp>, Vec<String>), OpenError> {
+/// [`RegistersOpenError`], when the tables cannot be read.
+pub fn alone(
+    scan: impl Scan,
+    layout: &Seats,
+) -> Result<(Vec<RowOp>, Vec<String>), RegistersOpenError> {
     let mut names: BTreeMap<Vec<u8>, StoredRegister> = BTreeMap::new();
     each_row(&scan, Table::Records, |key, row| {
         let held = names.entry(key.clone()).or_default();
@@ -146,8 +149,8 @@ fn shown(RecordKey { kind, name }: &RecordKey) -> String {
 /// The latest layout that a home has, decided or accepted.
 ///
 /// # Errors
-/// [`OpenError`], when the tables cannot be read.
-pub fn latest_layout(scan: impl Scan) -> Result<Option<Seats>, OpenError> {
+/// [`RegistersOpenError`], when the tables cannot be read.
+pub fn latest_layout(scan: impl Scan) -> Result<Option<Seats>, RegistersOpenError> {
     let key = rows::row_key(&RecordKey::layout());
     let (mut held, at) = (StoredRegister::default(), Bound::Included(&key[..]));
     rows::layout(&scan).ok().flatten().into_iter().for_each(|record| held.hear(record));
@@ -164,7 +167,7 @@ pub fn latest_layout(scan: impl Scan) -> Result<Option<Seats>, OpenError> {
 fn with_layout(before: Option<Record>, layout: &Seats) -> Record {
     let (generation, version) = before.map_or((ONCE, 0), |it| (it.generation, it.version));
     let value = Value::Layout(layout.clone());
-    Record { generation, version: version + LATER, state: State::Live, value }
+    Record { generation, version: version + LATER, state: RecordState::Live, value }
 }
 
 impl Catalog {
@@ -172,8 +175,8 @@ impl Catalog {
     /// only home of all names: there each accepted record is decided. Returns the rows to write.
     ///
     /// # Errors
-    /// [`OpenError`] when the rows cannot be read.
-    pub fn restore(&self, scan: impl Scan) -> Result<Vec<RowOp>, OpenError> {
+    /// [`RegistersOpenError`] when the rows cannot be read.
+    pub fn restore(&self, scan: impl Scan) -> Result<Vec<RowOp>, RegistersOpenError> {
         let (mut restored, mut is_partial) = (Vec::new(), false);
         each_row(&scan, Table::Acceptors, |row_key, row| {
             let state = row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok());
@@ -243,7 +246,7 @@ mod tests {
     use crate::store::{Corrupt, Store, WriteClass};
 
     fn record(version: u64, value: Value) -> Record {
-        Record { generation: Generation([7; 16]), version, state: State::Live, value }
+        Record { generation: Generation([7; 16]), version, state: RecordState::Live, value }
     }
 
     fn accepted(key: &RecordKey, record: &Record) -> RowOp {

@@ -11,7 +11,9 @@ use super::proposer::Decided;
 use super::server;
 use crate::base::ids::Generation;
 use crate::base::rules::{Rule, rule_on};
-use crate::protocol::record::{Ending, Grant, Grantee, Kind, Record, RecordKey, State, Value};
+use crate::protocol::record::{
+    Ending, Grant, Grantee, Kind, Record, RecordKey, RecordState, Value,
+};
 use crate::rpc::Handler;
 use crate::store::{ReadError, WriteClass};
 use std::collections::BTreeMap;
@@ -24,7 +26,7 @@ pub struct Draft {
     /// This creation of the name.
     pub generation: Generation,
     /// Live, sealed or free.
-    pub state: State,
+    pub state: RecordState,
     /// The content of the record.
     pub value: Value,
 }
@@ -58,7 +60,7 @@ pub enum ChangeError {
 
 /// Why the catalog cannot be built.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum RegistersOpenError {
     /// The store cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -93,8 +95,8 @@ impl Registers {
     /// Opens the registers on the node's store, and asks the other members for their changes from now on.
     ///
     /// # Errors
-    /// [`OpenError`] when the store cannot be read.
-    pub fn open(parts: HomesParts) -> Result<Arc<Self>, OpenError> {
+    /// [`RegistersOpenError`] when the store cannot be read.
+    pub fn open(parts: HomesParts) -> Result<Arc<Self>, RegistersOpenError> {
         let homes = Homes::open(parts)?;
         homes.follow_all();
         Ok(Arc::new(Self { homes }))
@@ -209,13 +211,13 @@ impl Registers {
             return Err(ChangeError::Conflict(self.catalog().get(&key)));
         }
         if let Some(current) = &current
-            && next.state == State::Free
+            && next.state == RecordState::Free
             && is_single_use(key.kind)
         {
             // The value says when the tombstone may be forgotten.
             next.value = current.value.clone();
         }
-        let takes = current.as_ref().is_none_or(|current| current.state == State::Free);
+        let takes = current.as_ref().is_none_or(|current| current.state == RecordState::Free);
         let mut next = Arc::new(next.at(self.version_after(current.as_deref())));
         let revokes = current.as_ref().is_some_and(|current| revokes(current, &next));
         let mut decided = homes.decide(&key, &next, takes).await?;
@@ -259,11 +261,11 @@ impl Registers {
         match current {
             None => floor + 1,
             Some(current)
-                if current.state == State::Free && !rule_on(Rule::VersionsNeverRestart) =>
+                if current.state == RecordState::Free && !rule_on(Rule::VersionsNeverRestart) =>
             {
                 1
             }
-            Some(current) if current.state == State::Free => current.version.max(floor) + 1,
+            Some(current) if current.state == RecordState::Free => current.version.max(floor) + 1,
             Some(current) => current.version + 1,
         }
     }
@@ -278,14 +280,16 @@ fn revokes(current: &Record, next: &Record) -> bool {
         })
     };
     match (&current.value, &next.value) {
-        _ if current.state != State::Live => false,
-        (Value::User(old), Value::User(new)) if next.state == State::Live => {
+        _ if current.state != RecordState::Live => false,
+        (Value::User(old), Value::User(new)) if next.state == RecordState::Live => {
             (new.disabled && !old.disabled)
                 || (old.admin && !new.admin)
                 || old.password_version != new.password_version
                 || old.sessions_epoch != new.sessions_epoch
         }
-        (Value::User(_) | Value::Session(_) | Value::ApiKey(_), _) => next.state != State::Live,
+        (Value::User(_) | Value::Session(_) | Value::ApiKey(_), _) => {
+            next.state != RecordState::Live
+        }
         (Value::Queue(old), Value::Queue(new)) => {
             old.owner != new.owner || shrinks(&old.grants, &new.grants)
         }
@@ -302,10 +306,10 @@ pub(super) fn class_of(current: Option<&Record>, next: &Record) -> WriteClass {
     let of_topic = |record: &Record| record.topic().map_or(0, |topic| topic.grants.len());
     let grants = |record| of_queue(record) + of_topic(record);
     let ends = match &next.value {
-        _ if next.state != State::Live => true,
+        _ if next.state != RecordState::Live => true,
         _ if current.is_some_and(|current| grants(next) < grants(current)) => true,
         // A refused deletion: the queue must become live again, or no consumer can empty it.
-        _ if current.is_some_and(|current| current.state == State::Sealed) => true,
+        _ if current.is_some_and(|current| current.state == RecordState::Sealed) => true,
         // New members bring more disk space.
         Value::Layout(_) => true,
         // Users have to log in to empty queues, and may have to change their password first.

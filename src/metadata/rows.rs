@@ -2,7 +2,7 @@
 //! layout lies among the node's own rows, which are stored twice: a node cannot start without it.
 
 use super::catalog::Scan;
-use super::registers::OpenError;
+use super::registers::RegistersOpenError;
 use crate::protocol::record::{Kind, Record, RecordKey};
 use crate::store::{Row, RowOp, Table};
 use std::ops::Bound;
@@ -37,8 +37,9 @@ pub(super) fn row_key(key: &RecordKey) -> Vec<u8> {
 }
 
 /// The record key that a row's key encodes.
-pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, OpenError> {
-    let (byte, name) = row_key.split_first().ok_or(OpenError::UnknownKind { byte: None })?;
+pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError> {
+    let (byte, name) =
+        row_key.split_first().ok_or(RegistersOpenError::UnknownKind { byte: None })?;
     let kinds = [
         Kind::User,
         Kind::Session,
@@ -51,7 +52,7 @@ pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, OpenError> {
         Kind::Layout,
     ];
     let kind = kinds.into_iter().find(|kind| kind_byte(*kind) == *byte);
-    let kind = kind.ok_or(OpenError::UnknownKind { byte: Some(*byte) })?;
+    let kind = kind.ok_or(RegistersOpenError::UnknownKind { byte: Some(*byte) })?;
     Ok(RecordKey::new(kind, name))
 }
 
@@ -71,23 +72,23 @@ pub(super) fn put(key: &RecordKey, record: &Record) -> RowOp {
 
 /// The decided layout; `None`: the first one is still in force. A damaged row is an error: the node must not
 /// go by an earlier layout.
-pub(super) fn layout(scan: &impl Scan) -> Result<Option<Record>, OpenError> {
+pub(super) fn layout(scan: &impl Scan) -> Result<Option<Record>, RegistersOpenError> {
     let mut layout = None;
     for (_, row) in scan(Table::Node, Bound::Included(LAYOUT), Bound::Included(LAYOUT), 1)? {
-        let row = row.map_err(|_| OpenError::Corrupt { kind: Kind::Layout })?;
+        let row = row.map_err(|_| RegistersOpenError::Corrupt { kind: Kind::Layout })?;
         layout = Some(decode(Kind::Layout, &row)?);
     }
     Ok(layout)
 }
 
 /// A record from its row; the kind is only for the error.
-pub(super) fn decode(kind: Kind, row: &Row) -> Result<Record, OpenError> {
+pub(super) fn decode(kind: Kind, row: &Row) -> Result<Record, RegistersOpenError> {
     if row.tag != FORMAT {
-        return Err(OpenError::UnknownFormat { kind, format: row.tag });
+        return Err(RegistersOpenError::UnknownFormat { kind, format: row.tag });
     }
     match postcard::take_from_bytes(&row.bytes) {
         Ok((record, [])) => Ok(record),
-        _ => Err(OpenError::Corrupt { kind }),
+        _ => Err(RegistersOpenError::Corrupt { kind }),
     }
 }
 
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
     use crate::base::ids::{ApiKeyId, Generation, NodeId, SessionId, SubscriptionId, UserId};
     use crate::base::names::Zone;
-    use crate::layout::changes::{Change, Order, Phase as ChangePhase};
+    use crate::layout::changes::{ChangePhase, LayoutOrder, LayoutTransition};
     use crate::layout::seats::{Seat, Seats};
     use crate::protocol::record::*;
     use crate::protocol::stream::SubscriptionSet;
@@ -234,8 +235,8 @@ mod tests {
         let seat = |node, since| Seat::new(NodeId(node), since, 1, zone);
         let seats = BTreeMap::from([(NodeId(2), seat(2, 1)), (NodeId(3), seat(9, 2))]);
         let next = BTreeMap::from([(NodeId(2), seat(8, 4)), (NodeId(3), seat(9, 2))]);
-        let change = Change {
-            order: Order::Replace { old: NodeId(2), new: NodeId(8), zone },
+        let change = LayoutTransition {
+            order: LayoutOrder::Replace { old: NodeId(2), new: NodeId(8), zone },
             seats: next,
             lost: BTreeSet::from([NodeId(2)]),
             began: 3,
@@ -254,7 +255,7 @@ mod tests {
         })
     }
 
-    fn record(state: State, value: Value) -> Record {
+    fn record(state: RecordState, value: Value) -> Record {
         Record { generation: Generation([1; 16]), version: 300, state, value }
     }
 
@@ -262,16 +263,16 @@ mod tests {
     #[test]
     fn records_of_each_kind_are_as_they_were() {
         let cases = [
-            (Kind::User, State::Live, user(), USER),
-            (Kind::Session, State::Live, session(), SESSION),
-            (Kind::ApiKey, State::Live, api_key(), API_KEY),
-            (Kind::Queue, State::Sealed, queue(), QUEUE),
-            (Kind::FirstAdmin, State::Live, Value::FirstAdmin(UserId([2; 16])), FIRST_ADMIN),
-            (Kind::Topic, State::Sealed, topic(), TOPIC),
-            (Kind::Subscription, State::Live, subscription(), SUBSCRIPTION),
-            (Kind::Readers, State::Live, readers(), READERS),
-            (Kind::Layout, State::Live, layout(), LAYOUT),
-            (Kind::User, State::Free, Value::Nothing, FREE),
+            (Kind::User, RecordState::Live, user(), USER),
+            (Kind::Session, RecordState::Live, session(), SESSION),
+            (Kind::ApiKey, RecordState::Live, api_key(), API_KEY),
+            (Kind::Queue, RecordState::Sealed, queue(), QUEUE),
+            (Kind::FirstAdmin, RecordState::Live, Value::FirstAdmin(UserId([2; 16])), FIRST_ADMIN),
+            (Kind::Topic, RecordState::Sealed, topic(), TOPIC),
+            (Kind::Subscription, RecordState::Live, subscription(), SUBSCRIPTION),
+            (Kind::Readers, RecordState::Live, readers(), READERS),
+            (Kind::Layout, RecordState::Live, layout(), LAYOUT),
+            (Kind::User, RecordState::Free, Value::Nothing, FREE),
         ];
         for (kind, state, value, golden) in cases {
             let record = record(state, value);
@@ -300,20 +301,26 @@ mod tests {
             assert_eq!(row_key(&key), [&[byte], b"ana".as_slice()].concat());
             assert_eq!(record_key(&row_key(&key)).unwrap(), key);
         }
-        assert!(matches!(record_key(&[9]), Err(OpenError::UnknownKind { byte: Some(9) })));
-        assert!(matches!(record_key(&[]), Err(OpenError::UnknownKind { byte: None })));
+        assert!(matches!(record_key(&[9]), Err(RegistersOpenError::UnknownKind { byte: Some(9) })));
+        assert!(matches!(record_key(&[]), Err(RegistersOpenError::UnknownKind { byte: None })));
     }
 
     #[test]
     fn what_cannot_be_read_names_its_kind() {
-        let good = encode(&record(State::Live, queue()));
+        let good = encode(&record(RecordState::Live, queue()));
         let row = |tag, bytes: &[u8]| Row { tag, bytes: bytes.to_vec().into() };
         let short = decode(Kind::Queue, &row(FORMAT, &good[..good.len() - 1])).unwrap_err();
-        assert!(matches!(short, OpenError::Corrupt { kind: Kind::Queue }));
+        assert!(matches!(short, RegistersOpenError::Corrupt { kind: Kind::Queue }));
         let long = [&good[..], &[0]].concat();
-        assert!(matches!(decode(Kind::Queue, &row(FORMAT, &long)), Err(OpenError::Corrupt { .. })));
+        assert!(matches!(
+            decode(Kind::Queue, &row(FORMAT, &long)),
+            Err(RegistersOpenError::Corrupt { .. })
+        ));
         let newer = decode(Kind::Queue, &row(2, &good)).unwrap_err();
-        assert!(matches!(newer, OpenError::UnknownFormat { kind: Kind::Queue, format: 2 }));
+        assert!(matches!(
+            newer,
+            RegistersOpenError::UnknownFormat { kind: Kind::Queue, format: 2 }
+        ));
         assert!(newer.to_string().contains("Queue"));
     }
 

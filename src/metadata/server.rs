@@ -1,7 +1,7 @@
 //! Answers other nodes' questions about records.
 
 use super::homes::Homes;
-use super::wire::{Named, Question, Reply};
+use super::wire::{Named, Question, RegisterReply};
 use crate::base::limits::{NEWS_MAX, PULL_RECORDS_BYTES_MAX, PULL_RECORDS_MAX};
 use crate::layout::view::ViewId;
 use crate::protocol::record::{Record, RecordKey};
@@ -20,7 +20,7 @@ pub(super) fn handler(homes: Arc<Homes>) -> Handler {
             let reply = match postcard::from_bytes::<Question>(&body) {
                 Ok(question) => homes.answer(question).await,
                 // A newer protocol: nothing was done.
-                Err(_) => Reply::Refused,
+                Err(_) => RegisterReply::Refused,
             };
             postcard::to_stdvec(&reply).ok().map(Bytes::from)
         })
@@ -28,7 +28,7 @@ pub(super) fn handler(homes: Arc<Homes>) -> Handler {
 }
 
 impl Homes {
-    pub(super) async fn answer(self: &Arc<Self>, question: Question) -> Reply {
+    pub(super) async fn answer(self: &Arc<Self>, question: Question) -> RegisterReply {
         match question {
             Question::Prepare(view, key, ballot) => self.prepare(view, &key, ballot).await,
             Question::Accept(view, key, ballot, record) => {
@@ -36,34 +36,41 @@ impl Homes {
             }
             Question::Read(view, key) if self.is_home(view, &key) => {
                 match self.acceptors.read(&key).await {
-                    Ok(state) => Reply::Held(state.accepted, self.floors.get().version),
-                    Err(_) => Reply::Refused,
+                    Ok(state) => RegisterReply::Held(state.accepted, self.floors.get().version),
+                    Err(_) => RegisterReply::Refused,
                 }
             }
-            Question::Read(..) if self.parts.layouts.votes() => Reply::OtherView,
-            Question::Read(..) => Reply::Refused,
+            Question::Read(..) if self.parts.layouts.votes() => RegisterReply::OtherView,
+            Question::Read(..) => RegisterReply::Refused,
             Question::Decided(records) => match self.learn_told(records).await {
-                Ok(()) => Reply::Learned,
-                Err(_) => Reply::Refused,
+                Ok(()) => RegisterReply::Learned,
+                Err(_) => RegisterReply::Refused,
             },
             Question::News { feed, after } => {
                 let news = self.feed.after(feed, after, NEWS_MAX);
                 let mut clocks = self.parts.clock.known(|member| !self.is_up(member));
                 clocks.push((self.parts.node, self.parts.clock.own_wall_ms()));
-                Reply::News { feed: self.feed.id, upto: news.upto, changed: news.changed, clocks }
+                RegisterReply::News {
+                    feed: self.feed.id,
+                    upto: news.upto,
+                    changed: news.changed,
+                    clocks,
+                }
             }
-            Question::Digests => Reply::Digests(self.parts.catalog.digests()),
-            Question::Versions(bucket) => Reply::Versions(self.parts.catalog.versions(bucket)),
-            Question::Pull(keys) => Reply::Records(self.pulled(&keys)),
-            Question::AreFree(names) => Reply::Freed(self.are_free(&names).await),
+            Question::Digests => RegisterReply::Digests(self.parts.catalog.digests()),
+            Question::Versions(bucket) => {
+                RegisterReply::Versions(self.parts.catalog.versions(bucket))
+            }
+            Question::Pull(keys) => RegisterReply::Records(self.pulled(&keys)),
+            Question::AreFree(names) => RegisterReply::Freed(self.are_free(&names).await),
             Question::Forget(names) => match self.forget(names).await {
-                Some(count) => Reply::Forgotten(count),
-                None => Reply::Refused,
+                Some(count) => RegisterReply::Forgotten(count),
+                None => RegisterReply::Refused,
             },
             Question::Acceptors { view, to, after } => self.hand_over(view, to, after).await,
             Question::Notice(notice) => {
                 self.listener.get().into_iter().for_each(|listener| listener(&notice));
-                Reply::Noted
+                RegisterReply::Noted
             }
         }
     }
@@ -74,19 +81,19 @@ impl Homes {
         view == own.id() && view == now.votes_in && now.is_in(&own, self.parts.node)
     }
 
-    async fn prepare(&self, view: ViewId, key: &RecordKey, ballot: Ballot) -> Reply {
+    async fn prepare(&self, view: ViewId, key: &RecordKey, ballot: Ballot) -> RegisterReply {
         let _pass = self.parts.layouts.pass();
         if !self.is_home(view, key) {
-            return Reply::Refused;
+            return RegisterReply::Refused;
         }
         self.counter.fetch_max(ballot.counter, Ordering::SeqCst);
         // A promise may use the reserve: it is small, and a deletion needs one on a full disk, too [R9].
         let asked = self.acceptors.ask(key, WriteClass::Reserve, |it| it.prepare(ballot)).await;
         match asked {
-            Ok(Ok(None)) => Reply::Vacant(self.floors.get().version),
-            Ok(Ok(accepted)) => Reply::Promised(accepted),
-            Ok(Err(outbid)) => Reply::Outbid(outbid.0),
-            Err(_) => Reply::Refused,
+            Ok(Ok(None)) => RegisterReply::Vacant(self.floors.get().version),
+            Ok(Ok(accepted)) => RegisterReply::Promised(accepted),
+            Ok(Err(outbid)) => RegisterReply::Outbid(outbid.0),
+            Err(_) => RegisterReply::Refused,
         }
     }
 
@@ -96,10 +103,10 @@ impl Homes {
         key: &RecordKey,
         ballot: Ballot,
         record: Arc<Record>,
-    ) -> Reply {
+    ) -> RegisterReply {
         let _pass = self.parts.layouts.pass();
         if !self.is_home(view, key) {
-            return Reply::Refused;
+            return RegisterReply::Refused;
         }
         let current = self.parts.catalog.get(key);
         // The nodes that copy from this home need its accepted records decided, also when disks are full.
@@ -108,9 +115,9 @@ impl Homes {
             None => super::registers::class_of(current.as_deref(), &record),
         };
         match self.acceptors.ask(key, class, |it| it.accept(ballot, record)).await {
-            Ok(Ok(())) => Reply::Accepted,
-            Ok(Err(outbid)) => Reply::Outbid(outbid.0),
-            Err(_) => Reply::Refused,
+            Ok(Ok(())) => RegisterReply::Accepted,
+            Ok(Err(outbid)) => RegisterReply::Outbid(outbid.0),
+            Err(_) => RegisterReply::Refused,
         }
     }
 

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 use super::wire::Question;
-use super::{Catalog, Draft, HomesParts, Layouts, OpenError, RECORDS_CALL, Registers};
+use super::{Catalog, Draft, HomesParts, Layouts, RECORDS_CALL, Registers, RegistersOpenError};
 use crate::base::clock::SystemClock;
 use crate::base::cluster_clock::ClusterClock;
 use crate::base::ids::{Boot, Generation, NodeId, UserId};
@@ -10,8 +10,8 @@ use crate::base::rng::SystemRng;
 use crate::base::seams::SystemSpawn;
 use crate::layout::members::Layout;
 use crate::membership::{Ailments, Member, Members};
-use crate::protocol::record::{self, Ending, Kind, Queue, RecordKey, State, Value};
-use crate::rpc::{CallError, Caller, Callers, Class, Handler};
+use crate::protocol::record::{self, Ending, Kind, Queue, RecordKey, RecordState, Value};
+use crate::rpc::{Callers, CallingNode, Class, Handler, RpcError};
 use crate::store::Store;
 use crate::telemetry::roster::Roster;
 use bytes::Bytes;
@@ -51,18 +51,18 @@ impl Direct {
     }
 }
 
-impl Caller for Direct {
+impl CallingNode for Direct {
     fn call(
         &self,
         _: Class,
         kind: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+    ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
         assert_eq!(kind, RECORDS_CALL);
         let handler = self.handler(&body);
         Box::pin(async move {
-            handler.ok_or(CallError::NotSent)?(body, deadline).await.ok_or(CallError::Lost)
+            handler.ok_or(RpcError::NotSent)?(body, deadline).await.ok_or(RpcError::Lost)
         })
     }
 
@@ -142,7 +142,7 @@ fn open(
     store: Store,
     callers: Callers,
     members: watch::Receiver<Members>,
-) -> Result<Arc<Registers>, OpenError> {
+) -> Result<Arc<Registers>, RegistersOpenError> {
     let catalog = Catalog::open(|table, from, to, most| store.scan(table, from, to, most))?;
     Registers::open(HomesParts {
         node,
@@ -159,7 +159,10 @@ fn open(
 }
 
 /// The registers of a node that is the only member of its cluster.
-pub(crate) fn try_registers_alone(node: NodeId, store: Store) -> Result<Arc<Registers>, OpenError> {
+pub(crate) fn try_registers_alone(
+    node: NodeId,
+    store: Store,
+) -> Result<Arc<Registers>, RegistersOpenError> {
     let layouts = Layouts::first(node, &Layout::alone(node), true);
     let callers = Callers::new(|to| panic!("node {to} is called, and there is no other"));
     open(layouts, node, store, callers, watch::channel(Members::new()).1)
@@ -179,5 +182,5 @@ pub(crate) fn queue(name: &str) -> (RecordKey, Draft) {
     let queue =
         Queue { owner, config, ending, data_key, grants, created_ms, updated_ms, purges: 0 };
     let (generation, value) = (Generation([1; 16]), Value::Queue(queue));
-    (RecordKey::new(Kind::Queue, name), Draft { generation, state: State::Live, value })
+    (RecordKey::new(Kind::Queue, name), Draft { generation, state: RecordState::Live, value })
 }

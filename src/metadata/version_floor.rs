@@ -1,7 +1,7 @@
 //! The floor: all that this node remembers of names that it has forgotten [F28], which is the greatest
 //! version and the greatest ballot that any of them had.
 
-use super::registers::OpenError;
+use super::registers::RegistersOpenError;
 use crate::protocol::record::Kind;
 use crate::protocol::register::Floor;
 use crate::store::{Row, RowOp, Store, Table};
@@ -18,7 +18,7 @@ pub(super) struct Floors(Mutex<Floor>);
 
 impl Floors {
     /// Reads the floor from the store.
-    pub(super) fn open(store: &Store) -> Result<Self, OpenError> {
+    pub(super) fn open(store: &Store) -> Result<Self, RegistersOpenError> {
         Ok(Self(Mutex::new(read(store.get(Table::Node, KEY)?)?)))
     }
 
@@ -40,12 +40,12 @@ impl Floors {
 }
 
 /// A floor from its row.
-pub(super) fn read(row: Option<Row>) -> Result<Floor, OpenError> {
+pub(super) fn read(row: Option<Row>) -> Result<Floor, RegistersOpenError> {
     let Some(row) = row else { return Ok(Floor::default()) };
     if row.tag != FORMAT {
-        return Err(OpenError::UnknownFormat { kind: Kind::Queue, format: row.tag });
+        return Err(RegistersOpenError::UnknownFormat { kind: Kind::Queue, format: row.tag });
     }
-    postcard::from_bytes(&row.bytes).map_err(|_| OpenError::Corrupt { kind: Kind::Queue })
+    postcard::from_bytes(&row.bytes).map_err(|_| RegistersOpenError::Corrupt { kind: Kind::Queue })
 }
 
 /// The write that stores a floor.

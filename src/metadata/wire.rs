@@ -59,7 +59,7 @@ pub(super) enum Freed {
 
 /// An answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Reply {
+pub(super) enum RegisterReply {
     /// Nothing was done: this node is no home in that view, or its store takes no more writes.
     Refused,
     /// The ballot is promised; with the latest record that the home has accepted.
@@ -108,15 +108,15 @@ mod tests {
     /// A member that compares everything asks for 256 digests, and for all versions where they differ.
     #[test]
     fn what_tells_one_record_is_small() {
-        let bytes = |reply: &Reply| postcard::to_stdvec(reply).unwrap().len();
-        pin("256 digests", bytes(&Reply::Digests(vec![u64::MAX; 256])), 2_563);
+        let bytes = |reply: &RegisterReply| postcard::to_stdvec(reply).unwrap().len();
+        pin("256 digests", bytes(&RegisterReply::Digests(vec![u64::MAX; 256])), 2_563);
         let key = |n: u16| RecordKey::new(Kind::Queue, format!("orders-{n:05}"));
-        let versions = |count| Reply::Versions((0..count).map(|n| (key(n), 3)).collect());
+        let versions = |count| RegisterReply::Versions((0..count).map(|n| (key(n), 3)).collect());
         pin("a version", (bytes(&versions(1_100)) - bytes(&versions(100))) / 1_000, 15);
         let (_, Draft { generation, state, value }) = queue("");
         let queue = Arc::new(Record { generation, version: 3, state, value });
         let record = |n| (key(n), queue.clone());
-        let records = |count| Reply::Records((0..count).map(record).collect());
+        let records = |count| RegisterReply::Records((0..count).map(record).collect());
         pin("a queue", (bytes(&records(1_100)) - bytes(&records(100))) / 1_000, 150);
     }
 
@@ -133,11 +133,12 @@ mod tests {
         assert_eq!(bytes(&Question::Digests), [5]);
         assert_eq!(bytes(&Question::Versions(7)), [6, 7]);
         assert_eq!(bytes(&Question::Pull(vec![key])), [7, 1, 3, 1, b'q']);
-        let reply = |reply: &Reply| postcard::to_stdvec(reply).unwrap();
-        assert_eq!(reply(&Reply::Refused), [0]);
-        assert_eq!(reply(&Reply::Promised(None)), [1, 0]);
-        assert_eq!(reply(&Reply::Learned), [5]);
-        let news = Reply::News { feed: 1, upto: 2, changed: None, clocks: vec![(NodeId(3), 4)] };
+        let reply = |reply: &RegisterReply| postcard::to_stdvec(reply).unwrap();
+        assert_eq!(reply(&RegisterReply::Refused), [0]);
+        assert_eq!(reply(&RegisterReply::Promised(None)), [1, 0]);
+        assert_eq!(reply(&RegisterReply::Learned), [5]);
+        let news =
+            RegisterReply::News { feed: 1, upto: 2, changed: None, clocks: vec![(NodeId(3), 4)] };
         assert_eq!(reply(&news), [6, 1, 2, 0, 1, 3, 4]);
     }
 }

@@ -9,7 +9,7 @@ use super::start_error::StartError;
 use crate::api::Readiness;
 use crate::base::limits;
 use crate::base::seams::Rng;
-use crate::layout::birth::{Birth, BirthState, Company, Obstacle, Shown, Step};
+use crate::layout::birth::{Birth, BirthReport, BirthState, BirthStep, Company, Obstacle};
 use crate::layout::members::Layout;
 use crate::rpc::{Doors, Handler};
 use crate::store::{Store, WriteClass};
@@ -28,7 +28,7 @@ pub(super) const NO_MEMBER: &str = "this node is no member of the cluster: it ho
 const OBSTACLES_NAMED_MAX: usize = 8;
 
 /// What other nodes are told while this node asks its seeds: only what is durable.
-pub(super) type Shows = watch::Sender<Shown>;
+pub(super) type Shows = watch::Sender<BirthReport>;
 
 /// Does some work, and answers the calls of other nodes meanwhile.
 pub(super) async fn beside<T>(doors: Doors, reach: &Reach, work: impl Future<Output = T>) -> T {
@@ -76,7 +76,7 @@ pub(super) async fn look_around(
 }
 
 /// Answers how far this node has come.
-pub(super) fn handler(shown: impl Fn() -> Shown + Send + Sync + 'static) -> Handler {
+pub(super) fn handler(shown: impl Fn() -> BirthReport + Send + Sync + 'static) -> Handler {
     Arc::new(move |_body, _left| {
         let answer = postcard::to_stdvec(&shown()).ok().map(Bytes::from);
         Box::pin(async move { answer })
@@ -86,7 +86,7 @@ pub(super) fn handler(shown: impl Fn() -> Shown + Send + Sync + 'static) -> Hand
 struct Rounds<'a> {
     birth: Birth,
     /// What other nodes are told: only what is durable.
-    shows: watch::Sender<Shown>,
+    shows: watch::Sender<BirthReport>,
     store: &'a Store,
     ready: &'a watch::Sender<Readiness>,
 }
@@ -100,15 +100,15 @@ impl Rounds<'_> {
                 return Ok((layout.clone(), *is_member));
             }
             match self.birth.hear(&seeds.round().await) {
-                Step::Vote(layout) => {
+                BirthStep::Vote(layout) => {
                     tracing::info!(members = layout.members.len(), "votes for the first layout");
                     self.stand(BirthState::Voted(layout)).await?;
                     pause = limits::BIRTH_PAUSE_MIN;
                 }
-                Step::Enter { layout, is_member } => {
+                BirthStep::Enter { layout, is_member } => {
                     self.stand(BirthState::InForce { layout, is_member }).await?;
                 }
-                Step::Wait(obstacles) => {
+                BirthStep::Wait(obstacles) => {
                     if self.say(&obstacles) {
                         pause = limits::BIRTH_PAUSE_MIN;
                     }

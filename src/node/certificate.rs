@@ -4,7 +4,7 @@
 use super::parts::Parts;
 use crate::base::seams::{Clock, Rng, Spawn, blocking};
 use crate::config::{CertificateFiles, Settings};
-use crate::security::{Certificate, ClientCa, Keys, Shown, TlsError, server_config};
+use crate::security::{Certificate, ClientCa, Keys, ShownCertificate, TlsError, server_config};
 use crate::telemetry::roster::Worker;
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
@@ -51,7 +51,7 @@ pub enum CertificateError {
 }
 
 /// Where certificates come from.
-enum Origin {
+enum CertificateSource {
     /// The operator's files; `seen` names what they held when it was shown.
     Files { files: CertificateFiles, seen: [u8; 32] },
     /// The cluster's authority. It issues anew from `until_ms` on, and when the clock was set back
@@ -65,9 +65,9 @@ const SET_BACK_MS_MAX: u64 = 30 * 60_000;
 
 /// Worker: keeps the certificate fresh.
 pub(super) struct Freshener {
-    shown: Arc<Shown>,
+    shown: Arc<ShownCertificate>,
     config: Arc<rustls::ServerConfig>,
-    origin: Origin,
+    origin: CertificateSource,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     spawn: Arc<dyn Spawn>,
@@ -89,7 +89,10 @@ impl Freshener {
         let (clock, rng, spawn) = (parts.clock.clone(), parts.rng.clone(), parts.spawn.clone());
         let (origin, first) = if let Some(files) = &settings.http.certificate {
             let read = read(&*spawn, files).await?;
-            (Origin::Files { files: files.clone(), seen: read.digest() }, read.parse(files)?)
+            (
+                CertificateSource::Files { files: files.clone(), seen: read.digest() },
+                read.parse(files)?,
+            )
         } else {
             let ca = Box::new(ClientCa::derive(
                 keys,
@@ -98,9 +101,9 @@ impl Freshener {
             ));
             let now_ms = clock.wall_ms();
             let (first, until_ms) = issue(&ca, &hosts, now_ms, &*rng)?;
-            (Origin::Authority { ca, hosts, issued_ms: now_ms, until_ms }, first)
+            (CertificateSource::Authority { ca, hosts, issued_ms: now_ms, until_ms }, first)
         };
-        let shown = Shown::new(&first);
+        let shown = ShownCertificate::new(&first);
         let config = Arc::new(server_config(shown.clone())?);
         let fresh = Self { shown, config, origin, clock, rng, spawn, last_error: None };
         fresh.tell(&first);
@@ -160,7 +163,7 @@ impl Freshener {
     /// Another certificate, if it is time for one.
     async fn next(&mut self) -> Result<Option<Certificate>, CertificateError> {
         match &mut self.origin {
-            Origin::Files { files, seen } => {
+            CertificateSource::Files { files, seen } => {
                 let read = read(&*self.spawn, files).await?;
                 let digest = read.digest();
                 if digest == *seen {
@@ -170,7 +173,7 @@ impl Freshener {
                 *seen = digest;
                 Ok(Some(next))
             }
-            Origin::Authority { ca, hosts, issued_ms, until_ms } => {
+            CertificateSource::Authority { ca, hosts, issued_ms, until_ms } => {
                 let now_ms = self.clock.wall_ms();
                 let set_back = now_ms.saturating_add(SET_BACK_MS_MAX) < *issued_ms;
                 if now_ms < *until_ms && !set_back {

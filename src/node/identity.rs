@@ -4,7 +4,7 @@ use crate::base::clock::ServiceStamp;
 use crate::base::hlc::Hlc;
 use crate::base::ids::{Boot, NodeId};
 use crate::layout::birth::BirthState;
-use crate::layout::starts::{Start, Starts};
+use crate::layout::starts::{NodeStart, Starts};
 use crate::store::{Row, RowOp, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ const STAMP: &[u8] = b"stamp";
 
 /// Minted with the directory: an empty disk is a new node [R1].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The node.
     pub node: NodeId,
     /// Names the cluster secret its data is sealed under.
@@ -41,9 +41,9 @@ pub struct Stamp {
 /// A row of this file is damaged: the node does not know its own id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the data folder's record of its own node is damaged; set the folder aside and start anew")]
-pub struct Damaged;
+pub struct DamagedIdentity;
 
-impl Identity {
+impl NodeIdentity {
     /// Where it is stored.
     pub const KEY: &'static [u8] = IDENTITY;
 
@@ -56,9 +56,9 @@ impl Identity {
     /// Reads it back.
     ///
     /// # Errors
-    /// [`Damaged`].
-    pub fn read(row: &Row) -> Result<Self, Damaged> {
-        postcard::from_bytes(&row.bytes).map_err(|_| Damaged)
+    /// [`DamagedIdentity`].
+    pub fn read(row: &Row) -> Result<Self, DamagedIdentity> {
+        postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
     }
 }
 
@@ -75,9 +75,9 @@ impl Stamp {
     /// Reads it back.
     ///
     /// # Errors
-    /// [`Damaged`].
-    pub fn read(row: &Row) -> Result<Self, Damaged> {
-        postcard::from_bytes(&row.bytes).map_err(|_| Damaged)
+    /// [`DamagedIdentity`].
+    pub fn read(row: &Row) -> Result<Self, DamagedIdentity> {
+        postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
     }
 }
 
@@ -93,9 +93,9 @@ pub fn put_standing(standing: &BirthState) -> RowOp {
 /// Reads how far the node has come with its cluster.
 ///
 /// # Errors
-/// [`Damaged`].
-pub fn read_standing(row: &Row) -> Result<BirthState, Damaged> {
-    postcard::from_bytes(&row.bytes).map_err(|_| Damaged)
+/// [`DamagedIdentity`].
+pub fn read_standing(row: &Row) -> Result<BirthState, DamagedIdentity> {
+    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
 }
 
 /// Where the node's own starts are stored.
@@ -110,10 +110,10 @@ pub fn put_starts(starts: &Starts) -> RowOp {
 /// Reads the node's own starts.
 ///
 /// # Errors
-/// [`Damaged`].
-pub fn read_starts(row: Option<Row>) -> Result<Starts, Damaged> {
+/// [`DamagedIdentity`].
+pub fn read_starts(row: Option<Row>) -> Result<Starts, DamagedIdentity> {
     let Some(row) = &row else { return Ok(Starts::default()) };
-    postcard::from_bytes(&row.bytes).map_err(|_| Damaged)
+    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
 }
 
 /// Where the last start of another node is stored.
@@ -124,16 +124,16 @@ pub fn start_key(node: NodeId) -> Vec<u8> {
 
 /// The write that stores the last start of another node.
 #[must_use]
-pub fn put_start(node: NodeId, start: &Start) -> RowOp {
+pub fn put_start(node: NodeId, start: &NodeStart) -> RowOp {
     put(&start_key(node), start)
 }
 
 /// Reads the last start of another node.
 ///
 /// # Errors
-/// [`Damaged`].
-pub fn read_start(row: &Row) -> Result<Start, Damaged> {
-    postcard::from_bytes(&row.bytes).map_err(|_| Damaged)
+/// [`DamagedIdentity`].
+pub fn read_start(row: &Row) -> Result<NodeStart, DamagedIdentity> {
+    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
 }
 
 /// Where the addresses of the other members are stored.
@@ -148,10 +148,10 @@ pub fn put_addresses(addresses: &BTreeMap<NodeId, SocketAddr>) -> RowOp {
 /// Reads the addresses of the other members.
 ///
 /// # Errors
-/// [`Damaged`].
-pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, Damaged> {
+/// [`DamagedIdentity`].
+pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, DamagedIdentity> {
     let Some(row) = &row else { return Ok(BTreeMap::new()) };
-    postcard::from_bytes(&row.bytes).map_err(|_| Damaged)
+    postcard::from_bytes(&row.bytes).map_err(|_| DamagedIdentity)
 }
 
 fn put(key: &[u8], row: &impl Serialize) -> RowOp {
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_identity_and_stamp() {
-        let identity = Identity { node: NodeId(1), secret_id: 2, cluster_name: "t".into() };
+        let identity = NodeIdentity { node: NodeId(1), secret_id: 2, cluster_name: "t".into() };
         let RowOp::Put { bytes, .. } = identity.put() else { panic!("a put") };
         assert_eq!(bytes, [1, 2, 1, b't']);
         let service = ServiceStamp { service_ms: 3, boottime_ms: 4, kernel_boot_id: 5 };

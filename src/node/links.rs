@@ -9,13 +9,13 @@ use super::ports::{Gossip, Reach};
 use super::running::Born;
 use super::seeds::{Addresses, Seeds};
 use super::start_error::StartError;
-use super::starts::{Memory, STARTS_CALL};
+use super::starts::{MemberMemory, STARTS_CALL};
 use super::wiring;
 use crate::api::Readiness;
 use crate::base::ids::{Boot, NodeId};
 use crate::base::seams::{Rng, Spawn};
 use crate::config::Settings;
-use crate::layout::birth::{BirthState, Shown};
+use crate::layout::birth::{BirthReport, BirthState};
 use crate::layout::members::Layout;
 use crate::membership::{Ailments, Member, MembershipParts};
 use crate::metadata::{Catalog, Layouts, RECORDS_CALL};
@@ -24,7 +24,7 @@ use crate::replication::operations::wire::FORWARD_CALL;
 use crate::replication::quorum::peers::{REPAIR_CALL, REPLICA_CALL};
 use crate::replication::server::{forward_handler, repair_handler, replica_handler};
 use crate::rpc::{
-    Callers, Dialer, Doors, Handler, Link, LinkParts, Myself, NO_CLUSTER, Whereabouts,
+    Callers, Dialer, Doors, Handler, LinkParts, Myself, NO_CLUSTER, PeerLink, Whereabouts,
 };
 use crate::security::{DatagramSealer, Keys, PeerTls};
 use crate::store::{Store, Table, WriteClass};
@@ -41,7 +41,7 @@ use tokio_util::task::TaskTracker;
 type Handlers = BTreeMap<u16, Handler>;
 
 /// What a node knows of its cluster before its other parts are built.
-pub(super) struct Links {
+pub(super) struct PeerLinks {
     /// The layout that the cluster was born with.
     pub(super) first: Layout,
     /// The layout in force, and whether the node votes.
@@ -55,7 +55,7 @@ pub(super) struct Links {
     strangers: Handlers,
 }
 
-impl Links {
+impl PeerLinks {
     /// Opens the port for other nodes, and waits until a layout is in force. Calls to replicas are not
     /// served yet.
     ///
@@ -195,7 +195,7 @@ impl Links {
         let (spawn, rng) = (spawn.clone(), parts.rng.clone());
         Callers::new(move |node| {
             let (dial, spawn, rng) = (dial.clone(), spawn.clone(), rng.clone());
-            Link::new(&LinkParts { node, dial, spawn, rng })
+            PeerLink::new(&LinkParts { node, dial, spawn, rng })
         })
     }
 
@@ -248,7 +248,7 @@ async fn enter(
     (doors, reach, seeds): (Doors, &Reach, &mut Seeds),
     waits: (&watch::Sender<Readiness>, &dyn Rng),
 ) -> Result<(Layout, Arc<Layouts>), StartError> {
-    let (shows, shown) = watch::channel(Shown {
+    let (shows, shown) = watch::channel(BirthReport {
         node: born.identity.node,
         seeds: settings.cluster.seeds.clone(),
         standing: born.standing.clone(),
@@ -282,10 +282,10 @@ fn strangers_of(
     born: &Born,
     Myself { node, .. }: Myself,
 ) -> Result<Handlers, StartError> {
-    let memory = Memory::open(born.store.clone(), layouts.clone())?;
+    let memory = MemberMemory::open(born.store.clone(), layouts.clone())?;
     let (seeds, layouts) = (settings.cluster.seeds.clone(), layouts.clone());
     let (layout, catalog): (Layout, Arc<Catalog>) = (first.clone(), born.catalog.clone());
-    let shown = move || Shown {
+    let shown = move || BirthReport {
         node,
         seeds: seeds.clone(),
         standing: BirthState::InForce { layout: layout.clone(), is_member: layouts.votes() },

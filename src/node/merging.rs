@@ -7,7 +7,7 @@
 //! A node that runs alone soon forgets deleted names and the keys of settled messages. A store that is merged
 //! after that brings them back: nothing tells them from names and messages that this copy has missed.
 
-use super::identity::{Identity, Stamp};
+use super::identity::{NodeIdentity, Stamp};
 use super::parts::Parts;
 use super::running::Node;
 use super::start_error::StartError;
@@ -16,11 +16,11 @@ use crate::base::hlc::HlcClock;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits;
 use crate::base::seams::{BlockFile, Clock, Spawn};
-use crate::config::{Registration, Settings};
+use crate::config::{RegistrationPolicy, Settings};
 use crate::layout::members::Layout;
 use crate::metadata::{Catalog, Draft, Layouts, Registers, recovering};
 use crate::protocol::op::{Reply, Request};
-use crate::protocol::record::{Kind, Phase, Record, RecordKey, State, Value};
+use crate::protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
 use crate::replication::Replication;
 use crate::replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
 use crate::replication::repair::{RepairAnswer, RepairError};
@@ -61,7 +61,7 @@ pub struct TakenIn {
 pub type NamedStore = (String, Arc<dyn BlockFile>);
 
 /// Records as a store has them.
-type Records = [(RecordKey, Arc<Record>)];
+type StoredRecords = [(RecordKey, Arc<Record>)];
 
 /// Deleted names, each with the generation that was deleted.
 type Tombstones = BTreeSet<(RecordKey, Generation)>;
@@ -128,12 +128,12 @@ fn identity(
     open: &OpenStore,
     keys: &Keys,
     settings: &Settings,
-) -> Result<(Identity, Stamp), StartError> {
+) -> Result<(NodeIdentity, Stamp), StartError> {
     let row = |key| open.get(Table::Node, key).map_err(StartError::from);
-    let (Some(identity), Some(stamp)) = (row(Identity::KEY)?, row(Stamp::KEY)?) else {
+    let (Some(identity), Some(stamp)) = (row(NodeIdentity::KEY)?, row(Stamp::KEY)?) else {
         return Err(StartError::Unusable("it is empty".to_owned()));
     };
-    let (identity, stamp) = (Identity::read(&identity)?, Stamp::read(&stamp)?);
+    let (identity, stamp) = (NodeIdentity::read(&identity)?, Stamp::read(&stamp)?);
     if identity.secret_id != keys.id() || identity.cluster_name != settings.cluster.name {
         return Err(StartError::WrongSecret { what: "secret or cluster.name" });
     }
@@ -220,7 +220,9 @@ pub async fn take_in(
             {
                 let records = other.records.all();
                 take_names(node.registers(), &records, &deleted, &mut taken).await;
-                ended.extend(records.into_iter().filter(|(_, record)| record.state != State::Live));
+                ended.extend(
+                    records.into_iter().filter(|(_, record)| record.state != RecordState::Live),
+                );
                 begin_subscriptions(&node, &mut taken).await;
                 take_messages(node.replication(), &other, &mut taken).await;
                 other.store.close().await;
@@ -240,7 +242,7 @@ fn tombstones(file: Arc<dyn BlockFile>, cache_bytes: usize) -> Result<Tombstones
     let open = Store::open(file, cache_bytes)?;
     let records = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
     let records = records.map_err(|error| StartError::Records(error.to_string()))?;
-    let free = records.all().into_iter().filter(|(_, record)| record.state == State::Free);
+    let free = records.all().into_iter().filter(|(_, record)| record.state == RecordState::Free);
     Ok(free.map(|(key, record)| (key, record.generation)).collect())
 }
 
@@ -252,7 +254,7 @@ fn unseen(settings: &Settings) -> Settings {
     (settings.cluster.listen, settings.cluster.advertise) = (Some(nowhere), None);
     settings.cluster.seeds.clear();
     settings.cluster.expected = None;
-    (settings.auth.first_admin, settings.auth.registration) = (None, Registration::Closed);
+    (settings.auth.first_admin, settings.auth.registration) = (None, RegistrationPolicy::Closed);
     settings
 }
 
@@ -260,13 +262,13 @@ fn unseen(settings: &Settings) -> Settings {
 /// version. `deleted`: the names that were deleted here.
 async fn take_names(
     registers: &Registers,
-    records: &Records,
+    records: &StoredRecords,
     deleted: &Tombstones,
     taken: &mut TakenIn,
 ) {
     for (key, record) in records {
         if matches!(key.kind, Kind::Layout | Kind::FirstAdmin | Kind::Session)
-            || record.state != State::Live
+            || record.state != RecordState::Live
             || deleted.contains(&(key.clone(), record.generation))
         {
             continue;
@@ -274,7 +276,7 @@ async fn take_names(
         match registers.catalog().get(key) {
             None => take_record(registers, key, 0, record, taken).await,
             // Versions of a name never start again, so a later one was made after the deletion [F8].
-            Some(known) if known.state == State::Free => {
+            Some(known) if known.state == RecordState::Free => {
                 if known.generation != record.generation && recovering::is_later(record, &known) {
                     take_record(registers, key, known.version, record, taken).await;
                 }
@@ -282,7 +284,7 @@ async fn take_names(
             Some(known) if known.generation != record.generation => {
                 taken.left_out.push(format!("{}: another one of that name is here", shown(key)));
             }
-            Some(known) if known.state != State::Live => {}
+            Some(known) if known.state != RecordState::Live => {}
             // Topics and subscriptions are put into force anew.
             Some(_) if matches!(key.kind, Kind::Readers | Kind::Subscription) => {}
             Some(known) if known.value != record.value && recovering::is_later(record, &known) => {
@@ -295,12 +297,12 @@ async fn take_names(
 
 /// Revokes the API keys that other copies know to be revoked, and reports the users, queues and topics that
 /// they know to be deleted. `ended`: the records of those copies that are sealed or free.
-async fn take_deletions(registers: &Registers, ended: &Records, taken: &mut TakenIn) {
+async fn take_deletions(registers: &Registers, ended: &StoredRecords, taken: &mut TakenIn) {
     for (key, record) in ended {
         let Some(known) = registers.catalog().get(key) else { continue };
         // A seal may have been lifted since; a deletion is final, whatever the versions say.
-        let is_later = record.state == State::Free || recovering::is_later(record, &known);
-        if !is_later || known.state != State::Live || known.generation != record.generation {
+        let is_later = record.state == RecordState::Free || recovering::is_later(record, &known);
+        if !is_later || known.state != RecordState::Live || known.generation != record.generation {
             continue;
         }
         match key.kind {
@@ -425,7 +427,7 @@ mod tests {
         let (store, (key, draft)) = (scratch_at(file.path()), queue("q"));
         let before = registers_alone(NodeId(1), store.clone());
         before.change(key.clone(), 0, draft.clone()).await.unwrap();
-        let free = Draft { state: State::Free, value: Value::Nothing, ..draft };
+        let free = Draft { state: RecordState::Free, value: Value::Nothing, ..draft };
         before.change(key.clone(), 1, free).await.unwrap();
         store.close().await;
         // The registers keep their file locked.
@@ -446,9 +448,9 @@ mod tests {
         registers.change(key.clone(), 0, draft.clone()).await.unwrap();
         let own = registers.change(key.clone(), 1, draft).await.unwrap();
         let ended = |state| [(key.clone(), Arc::new(Record { state, ..(*own).clone() }))];
-        take_deletions(&registers, &ended(State::Sealed), &mut taken).await;
+        take_deletions(&registers, &ended(RecordState::Sealed), &mut taken).await;
         assert!(taken.ended.is_empty(), "a seal that is not later may have been lifted");
-        take_deletions(&registers, &ended(State::Free), &mut taken).await;
+        take_deletions(&registers, &ended(RecordState::Free), &mut taken).await;
         assert_eq!(taken.ended, ["Queue q"]);
     }
 
@@ -458,7 +460,7 @@ mod tests {
         let (key, draft) = queue("q");
         let deleted = Draft { generation: Generation([9; 16]), ..draft };
         registers.change(key.clone(), 0, deleted.clone()).await.unwrap();
-        let free = Draft { state: State::Free, value: Value::Nothing, ..deleted };
+        let free = Draft { state: RecordState::Free, value: Value::Nothing, ..deleted };
         registers.change(key.clone(), 1, free).await.unwrap();
         for (version, is_taken) in [(1, false), (3, true)] {
             let copy = copy_with_queue(version, 100);

@@ -1,6 +1,6 @@
 //! What a node checks, and mends, in its store before it starts.
 
-use super::identity::Identity;
+use super::identity::NodeIdentity;
 use super::start_error::StartError;
 use crate::base::ids::NodeId;
 use crate::config::Settings;
@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 /// Checks that the data was made with this secret and cluster name. [`StartError::Unused`] if not, and the
 /// data is of no use yet.
 pub(super) fn check_keys(
-    identity: &Identity,
+    identity: &NodeIdentity,
     settings: &Settings,
     keys: &Keys,
     standing: &BirthState,

@@ -1,13 +1,13 @@
 //! Recovery when the majority of a cluster is gone: the copy that one member has becomes a cluster of its
 //! own, with another id and another node. The old members and the new cluster refuse each other.
 
-use super::identity::{self, ADDRESSES_KEY, Identity, STANDING_KEY, STARTS_KEY, Stamp};
+use super::identity::{self, ADDRESSES_KEY, NodeIdentity, STANDING_KEY, STARTS_KEY, Stamp};
 use super::parts::Parts;
 use super::seeds::Seeds;
 use super::start_error::StartError;
 use crate::base::ids::NodeId;
 use crate::config::Settings;
-use crate::layout::birth::{BirthState, Shown};
+use crate::layout::birth::{BirthReport, BirthState};
 use crate::layout::members::Layout;
 use crate::layout::placement::Placement;
 use crate::layout::seats::{Seat, Seats};
@@ -28,9 +28,9 @@ use tokio::sync::watch;
 const LATER: u64 = 1_000;
 
 /// A member's copy, while its node is stopped.
-pub struct Copy {
+pub struct SurvivingCopy {
     store: OpenStore,
-    identity: Identity,
+    identity: NodeIdentity,
     stamp: Stamp,
     first: Layout,
     seats: Seats,
@@ -81,7 +81,7 @@ pub enum NotRecovered {
 
 /// What a copy has, and what it may lack.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct Survey {
     /// The node that the copy belongs to.
     pub node: NodeId,
     /// When the latest message that the copy knows of was sent, in ms since 1970; 0: there was none.
@@ -96,7 +96,7 @@ pub struct Found {
     pub not_here: Vec<String>,
 }
 
-impl Copy {
+impl SurvivingCopy {
     /// Opens the store of a node that is stopped.
     ///
     /// # Errors
@@ -106,10 +106,10 @@ impl Copy {
         let store = Store::open(parts.disk.clone(), settings.store.cache_bytes);
         let store = store.map_err(StartError::from)?;
         let get = |key| store.get(Table::Node, key).map_err(StartError::from);
-        let (Some(identity), Some(stamp)) = (get(Identity::KEY)?, get(Stamp::KEY)?) else {
+        let (Some(identity), Some(stamp)) = (get(NodeIdentity::KEY)?, get(Stamp::KEY)?) else {
             return Err(NotRecovered::NoMember("the store is empty: there is nothing to recover"));
         };
-        let identity = Identity::read(&identity).map_err(StartError::from)?;
+        let identity = NodeIdentity::read(&identity).map_err(StartError::from)?;
         let stamp = Stamp::read(&stamp).map_err(StartError::from)?;
         if identity.secret_id != keys.id() || identity.cluster_name != settings.cluster.name {
             return Err(StartError::WrongSecret { what: "secret or cluster.name" }.into());
@@ -153,7 +153,7 @@ impl Copy {
 
     /// What the copy has, and what it may lack.
     #[must_use]
-    pub fn found(&self) -> Found {
+    pub fn found(&self) -> Survey {
         let me = self.identity.node;
         let place = |node: NodeId| (node, self.addresses.get(&node).copied());
         let placement = Placement::new(&self.seats);
@@ -171,7 +171,7 @@ impl Copy {
         let not_here = streams.iter().copied().filter(is_elsewhere);
         let mut not_here: Vec<String> = not_here.filter_map(|(stream, _)| name(stream)).collect();
         not_here.sort_unstable();
-        Found {
+        Survey {
             node: me,
             last_sent_ms: self.stamp.hlc.wall_ms,
             others: self.seats.members().filter(|node| *node != me).map(place).collect(),
@@ -208,7 +208,7 @@ impl Copy {
         let is_of_it = |standing: &BirthState| matches!(standing, BirthState::InForce { layout, .. } if *layout == self.first);
         let mut shown: Vec<_> = round.into_values().flatten().collect();
         // A node that this copy was recovered from has the older data, and does not count.
-        let is_other = |shown: &&Shown| {
+        let is_other = |shown: &&BirthReport| {
             self.seats.len() > 1
                 && !self.seats.past.contains(&shown.node)
                 && shown.is_used
@@ -245,7 +245,7 @@ impl Copy {
         };
         let (mut ops, unreadable) = recovering::alone(scan, &layout)
             .map_err(|error| StartError::Records(error.to_string()))?;
-        ops.push(Identity { node, ..identity }.put());
+        ops.push(NodeIdentity { node, ..identity }.put());
         ops.push(identity::put_standing(&BirthState::alone(node)));
         ops.push(complete());
         // The stored starts and addresses are about nodes that are no members any more.

@@ -2,8 +2,8 @@
 
 use super::certificate::Freshener;
 use super::entrance::Entrance;
-use super::identity::{self, Identity, Stamp};
-use super::links::Links;
+use super::identity::{self, NodeIdentity, Stamp};
+use super::links::PeerLinks;
 use super::opening::{check_keys, restore, standing_now};
 use super::parts::Parts;
 use super::start_error::StartError;
@@ -17,7 +17,7 @@ use crate::base::limits;
 use crate::broker::Broker;
 use crate::config::Settings;
 use crate::layout::birth::BirthState;
-use crate::layout::starts::{Start, Starts};
+use crate::layout::starts::{NodeStart, Starts};
 use crate::membership::{Members, Membership};
 use crate::metadata::{Catalog, Registers};
 use crate::replication::Replication;
@@ -74,13 +74,13 @@ pub struct Node {
 
 /// What is known of the node once its store is open.
 pub(super) struct Born {
-    pub identity: Identity,
+    pub identity: NodeIdentity,
     /// Its folder was made just now.
     pub is_fresh: bool,
     /// Something is missing that was durable once, and that others may count on.
     pub has_lost: bool,
     /// This start.
-    pub start: Start,
+    pub start: NodeStart,
     /// The starts that the others may know of.
     pub starts: Starts,
     /// How far it has come with its cluster.
@@ -171,7 +171,7 @@ impl Node {
         // Ends all that runs if the start fails from here on, or is dropped.
         let closes = entrance.closes();
         let failed = born.store.failed();
-        let links = Links::begin(&parts, &settings, &keys, &born, &entrance);
+        let links = PeerLinks::begin(&parts, &settings, &keys, &born, &entrance);
         let links = unless_failed(failed.clone(), links).await?;
         let id = links.me.node;
         if links.layouts.now().seats.past.contains(&id) {
@@ -209,9 +209,9 @@ impl Node {
         keys: &Arc<Keys>,
     ) -> Result<Born, StartError> {
         let open = Store::open(parts.disk.clone(), settings.store.cache_bytes)?;
-        let identity = match open.get(Table::Node, Identity::KEY)? {
-            Some(row) => Identity::read(&row)?,
-            None => Identity {
+        let identity = match open.get(Table::Node, NodeIdentity::KEY)? {
+            Some(row) => NodeIdentity::read(&row)?,
+            None => NodeIdentity {
                 node: NodeId((*parts.rng).u64()),
                 secret_id: keys.id(),
                 cluster_name: settings.cluster.name.clone(),
@@ -235,7 +235,7 @@ impl Node {
         // and ids from then would fit new messages.
         let next = last.map_or(0, |stamp| stamp.boot.0) + 1;
         let boot = Boot(next.max(parts.clock.wall_ms() / 1_000));
-        let start = Start { boot, life: (*parts.rng).u64(), commit: 0 };
+        let start = NodeStart { boot, life: (*parts.rng).u64(), commit: 0 };
         let starts = identity::read_starts(open.get(Table::Node, identity::STARTS_KEY)?)?;
         let starts = starts.after(last.as_ref().map(|last| (last.boot, last.commit)), start);
         rows.push(identity::put_starts(&starts));
@@ -394,7 +394,7 @@ impl Node {
     }
 
     /// Persists the service clock when nothing else is written [F11].
-    pub(super) async fn keep_time(store: Store, identity: Identity, stop: CancellationToken) {
+    pub(super) async fn keep_time(store: Store, identity: NodeIdentity, stop: CancellationToken) {
         let mut last = store.commit_number();
         loop {
             tokio::select! {

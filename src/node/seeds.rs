@@ -5,11 +5,11 @@ use super::birth::{BIRTH_CALL, jittered};
 use crate::base::ids::NodeId;
 use crate::base::limits;
 use crate::base::seams::Rng;
-use crate::layout::birth::{Round, Shown};
+use crate::layout::birth::{BirthReport, BirthRound};
 use crate::layout::view::ViewId;
 use crate::membership::Members;
 use crate::metadata::Layouts;
-use crate::rpc::{Client, Dialer, Whereabouts};
+use crate::rpc::{Dialer, PeerClient, Whereabouts};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ pub(super) struct Seeds {
 struct SeedConnection {
     node: NodeId,
     found: Whereabouts,
-    client: Client,
+    client: PeerClient,
 }
 
 impl Seeds {
@@ -53,7 +53,7 @@ impl Seeds {
     }
 
     /// Asks them all at once; ends within [`limits::BIRTH_ASK_TIME`].
-    pub(super) async fn round(&mut self) -> Round {
+    pub(super) async fn round(&mut self) -> BirthRound {
         let dialer = &self.dialer;
         let asking = self.lines.iter_mut().map(|(seed, line)| async move {
             let asked = ask(dialer, seed, line);
@@ -64,7 +64,7 @@ impl Seeds {
             }
             (seed.clone(), answer)
         });
-        let round: Round = join_all(asking).await.into_iter().collect();
+        let round: BirthRound = join_all(asking).await.into_iter().collect();
         let found: Addresses =
             self.lines.values().flatten().map(|line| (line.node, line.found)).collect();
         self.addresses.send_if_modified(|known| {
@@ -151,14 +151,14 @@ async fn ask(
     dialer: &Dialer,
     seed: &str,
     line: &mut Option<SeedConnection>,
-) -> Result<Shown, String> {
+) -> Result<BirthReport, String> {
     let open = match line.take().filter(|line| line.client.is_open()) {
         Some(line) => line,
         None => connect(dialer, seed).await?,
     };
     let answer = open.client.call(BIRTH_CALL, Bytes::new(), limits::BIRTH_ASK_TIME).await;
     let bytes = answer.map_err(|error| error.to_string())?;
-    let (shown, _later) = postcard::take_from_bytes::<Shown>(&bytes)
+    let (shown, _later) = postcard::take_from_bytes::<BirthReport>(&bytes)
         .map_err(|_| "its answer is of another release".to_owned())?;
     // A node speaks only for itself: for the one that its certificate names.
     if shown.node != open.node {

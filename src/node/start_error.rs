@@ -1,7 +1,7 @@
 //! Why a node does not start, in words that say what to do.
 
 use super::certificate::CertificateError;
-use super::identity::Damaged;
+use super::identity::DamagedIdentity;
 use crate::base::ids::NodeId;
 use crate::broker::Refusal;
 use crate::config::SettingsError;
@@ -33,7 +33,7 @@ pub enum StartError {
     },
     /// The node does not know its own id.
     #[error(transparent)]
-    Identity(#[from] Damaged),
+    Identity(#[from] DamagedIdentity),
     /// Records cannot be read.
     #[error("the records cannot be read: {0}")]
     Records(String),

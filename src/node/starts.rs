@@ -4,7 +4,7 @@
 use super::birth::{beside, jittered};
 use super::entrance::Entrance;
 use super::identity;
-use super::links::Links;
+use super::links::PeerLinks;
 use super::parts::Parts;
 use super::running::Born;
 use super::start_error::{LOST, StartError};
@@ -12,7 +12,7 @@ use crate::api::Readiness;
 use crate::base::ids::NodeId;
 use crate::base::limits;
 use crate::base::seams::Rng;
-use crate::layout::starts::{Start, Starts};
+use crate::layout::starts::{NodeStart, Starts};
 use crate::metadata::Layouts;
 use crate::rpc::{Callers, Class, Handler, Myself, NO_CLUSTER};
 use crate::store::{Store, Table, WriteClass};
@@ -34,19 +34,19 @@ pub(super) const STARTS_CALL: u16 = 101;
 struct StartNotice {
     node: NodeId,
     /// `None`: it only asks.
-    start: Option<Start>,
+    start: Option<NodeStart>,
 }
 
 /// What another node answers.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-struct Remembered {
-    start: Option<Start>,
+struct StartMemory {
+    start: Option<NodeStart>,
     /// The node has lost its seat: that is decided.
     is_past: bool,
 }
 
 /// What this node remembers of the starts of the other members.
-pub(super) struct Memory {
+pub(super) struct MemberMemory {
     store: Store,
     layouts: Arc<Layouts>,
     known: Mutex<BTreeMap<NodeId, Known>>,
@@ -54,12 +54,12 @@ pub(super) struct Memory {
 
 #[derive(Clone, Copy)]
 struct Known {
-    start: Start,
+    start: NodeStart,
     /// The start as it is on disk, where it outlasts a restart of this node.
-    durable: Option<Start>,
+    durable: Option<NodeStart>,
 }
 
-impl Memory {
+impl MemberMemory {
     /// Reads from the store what is remembered.
     ///
     /// # Errors
@@ -78,20 +78,20 @@ impl Memory {
 
     /// Answers what is remembered of a node, after it has told of its start. `None`: that could not be made
     /// durable, or the node is no member.
-    async fn hear(&self, told: StartNotice) -> Option<Remembered> {
+    async fn hear(&self, told: StartNotice) -> Option<StartMemory> {
         let seats = &self.layouts.now().seats;
         if !seats.involves(told.node) {
             let is_past = seats.past.contains(&told.node);
-            return is_past.then_some(Remembered { start: None, is_past });
+            return is_past.then_some(StartMemory { start: None, is_past });
         }
-        let remembered = |start| Remembered { start, is_past: false };
+        let remembered = |start| StartMemory { start, is_past: false };
         let now = {
             let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
             let before = known.get(&told.node).copied();
             let Some(start) = told.start else {
                 return Some(remembered(before.map(|known| known.start)));
             };
-            let start = Start::remember(before.map(|known| known.start), start);
+            let start = NodeStart::remember(before.map(|known| known.start), start);
             let now = Known { start, durable: before.and_then(|known| known.durable) };
             known.insert(told.node, now);
             now
@@ -136,7 +136,7 @@ struct StartReplies {
     /// The nodes that answered.
     by: BTreeSet<NodeId>,
     /// What each of them remembers of the node.
-    starts: Vec<Start>,
+    starts: Vec<NodeStart>,
     /// How many of them are members: a newcomer remembers nothing yet.
     members: usize,
     /// One of them says that the node has lost its seat.
@@ -147,7 +147,7 @@ struct StartReplies {
 async fn ask(
     (callers, layouts): (&Callers, &Layouts),
     node: NodeId,
-    start: Option<Start>,
+    start: Option<NodeStart>,
     (time, is_asked): (Duration, impl Fn(&NodeId) -> bool),
 ) -> StartReplies {
     let told = postcard::to_stdvec(&StartNotice { node, start }).expect("a start always encodes");
@@ -157,7 +157,7 @@ async fn ask(
         let (caller, told) = (callers.get(other), told.clone());
         async move {
             let call = caller.call(Class::Control, STARTS_CALL, told, time);
-            Some((other, postcard::from_bytes::<Remembered>(&call.await.ok()?).ok()?))
+            Some((other, postcard::from_bytes::<StartMemory>(&call.await.ok()?).ok()?))
         }
     });
     let heard: Vec<_> = join_all(asking).await.into_iter().flatten().collect();
@@ -178,7 +178,7 @@ pub(super) async fn compare(
     parts: &Parts,
     born: &mut Born,
     entrance: &Entrance,
-    links: &Links,
+    links: &PeerLinks,
 ) -> Result<(), StartError> {
     if links.layouts.predates_its_seat() {
         return Err(StartError::OlderCopy { node: born.identity.node });
@@ -247,7 +247,7 @@ impl Asking<'_> {
 
     async fn ask(
         &self,
-        start: Option<Start>,
+        start: Option<NodeStart>,
         is_asked: impl Fn(&NodeId) -> bool,
     ) -> Result<StartReplies, StartError> {
         let node = self.born.identity.node;
@@ -274,7 +274,7 @@ impl Asking<'_> {
 /// older copy.
 pub(super) struct Telling {
     node: NodeId,
-    start: Start,
+    start: NodeStart,
     /// The starts that the others may know of.
     starts: Starts,
     store: Store,
@@ -286,7 +286,7 @@ impl Telling {
     /// Of a node whose folder knows of these starts; the last one is under way.
     pub(super) fn new(
         node: NodeId,
-        (start, starts): (Start, Starts),
+        (start, starts): (NodeStart, Starts),
         (store, displaced): (Store, CancellationToken),
     ) -> Self {
         Self { node, start, starts, store, displaced }
@@ -309,7 +309,7 @@ impl Telling {
                 tokio::time::sleep(limits::START_TELL_PERIOD).await;
                 continue;
             }
-            let now = Start { commit: self.store.last_word(), ..self.start };
+            let now = NodeStart { commit: self.store.last_word(), ..self.start };
             // A slow member must not delay the next report to the others: an older copy that is newer than
             // the last report goes unnoticed.
             let (period, began) = (limits::START_TELL_PERIOD, Instant::now());
@@ -320,7 +320,7 @@ impl Telling {
                 // A member that was away when this node started may know that its folder is an older copy.
                 ask(others, self.node, None, (period, |other: &NodeId| !is_asked(other))),
             );
-            let is_older = |heard: &Start| !heard.is_same(&now) && self.starts.lacks(heard);
+            let is_older = |heard: &NodeStart| !heard.is_same(&now) && self.starts.lacks(heard);
             if heard.starts.iter().any(|heard| !heard.is_same(&now))
                 || new.starts.iter().any(is_older)
             {

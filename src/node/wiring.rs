@@ -2,7 +2,7 @@
 
 use super::birth::NO_MEMBER;
 use super::entrance::Entrance;
-use super::links::Links;
+use super::links::PeerLinks;
 use super::parts::Parts;
 use super::running::{Born, Node};
 use super::start_error::{LOST, StartError};
@@ -77,7 +77,7 @@ pub(super) fn assemble(
     keys: Arc<Keys>,
     born: Born,
     entrance: Entrance,
-    links: Links,
+    links: PeerLinks,
 ) -> Result<Node, StartError> {
     let Born { identity, boot, start, starts, store, catalog, service, .. } = born;
     let (clock, hlc, damaged) = (born.clock, born.hlc, born.damaged);
@@ -171,7 +171,7 @@ fn passwords(parts: &Parts) -> Passwords {
 }
 
 /// What the broker may tell of the cluster.
-fn cluster(settings: &Settings, links: &Links, entrance: &Entrance) -> ClusterParts {
+fn cluster(settings: &Settings, links: &PeerLinks, entrance: &Entrance) -> ClusterParts {
     ClusterParts {
         node: links.me.node,
         address: address(settings, entrance),
@@ -190,7 +190,7 @@ pub(super) fn address(settings: &Settings, entrance: &Entrance) -> String {
 /// Joins this node's records and its replica with those of the other members.
 fn join_others(
     (parts, entrance, clock): (&Parts, &Entrance, Arc<ClusterClock>),
-    links: Links,
+    links: PeerLinks,
     replica: Arc<Replica>,
     keys: Arc<Keys>,
     telling: Telling,

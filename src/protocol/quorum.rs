@@ -38,7 +38,7 @@ pub fn covers(view: &View, voters: &BTreeSet<NodeId>) -> bool {
 
 /// The vote of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Said {
+enum Vote {
     Yes,
     No,
     /// No answer, or none that can be counted.
@@ -51,7 +51,7 @@ enum Said {
 pub struct Tally {
     view: View,
     /// Each replica at most once. A list, because there are only a handful.
-    said: Vec<(NodeId, Said)>,
+    said: Vec<(NodeId, Vote)>,
 }
 
 impl Tally {
@@ -61,51 +61,51 @@ impl Tally {
         Self { view, said: Vec::new() }
     }
 
-    fn note(&mut self, voter: NodeId, said: Said) {
+    fn note(&mut self, voter: NodeId, said: Vote) {
         if self.view.has(voter) && self.of(voter).is_none() {
             self.said.push((voter, said));
         }
     }
 
-    fn of(&self, voter: NodeId) -> Option<Said> {
+    fn of(&self, voter: NodeId) -> Option<Vote> {
         self.said.iter().find(|(node, _)| *node == voter).map(|(_, said)| *said)
     }
 
-    fn has(&self, which: Said) -> bool {
+    fn has(&self, which: Vote) -> bool {
         self.said.iter().any(|(_, said)| *said == which)
     }
 
     /// The replica did it, durably.
     pub fn yes(&mut self, voter: NodeId) {
-        self.note(voter, Said::Yes);
+        self.note(voter, Vote::Yes);
     }
 
     /// The replica refused before any write, or was certainly not asked.
     pub fn no(&mut self, voter: NodeId) {
-        self.note(voter, Said::No);
+        self.note(voter, Vote::No);
     }
 
     /// No answer: the replica may or may not have done it.
     pub fn lost(&mut self, voter: NodeId) {
-        self.note(voter, Said::Lost);
+        self.note(voter, Vote::Lost);
     }
 
     /// How many replicas did it so far.
     #[must_use]
     pub fn copies(&self) -> usize {
-        self.said.iter().filter(|(_, said)| *said == Said::Yes).count()
+        self.said.iter().filter(|(_, said)| *said == Vote::Yes).count()
     }
 
     /// Whether a majority did it.
     #[must_use]
     pub fn reached(&self) -> bool {
-        is_majority(&self.view, |node| self.of(node) == Some(Said::Yes))
+        is_majority(&self.view, |node| self.of(node) == Some(Vote::Yes))
     }
 
     /// Whether a majority refused.
     #[must_use]
     pub fn refused(&self) -> bool {
-        is_majority(&self.view, |node| self.of(node) == Some(Said::No))
+        is_majority(&self.view, |node| self.of(node) == Some(Vote::No))
     }
 
     /// Whether every replica has answered or is given up.
@@ -121,11 +121,11 @@ impl Tally {
         if self.reached() {
             return Some(QuorumOutcome::Done);
         }
-        let is_open = |node| matches!(self.of(node), None | Some(Said::Yes));
+        let is_open = |node| matches!(self.of(node), None | Some(Vote::Yes));
         if is_majority(&self.view, is_open) {
             return None;
         }
-        if rule_on(Rule::RefusedMeansNotWritten) && (self.has(Said::Yes) || self.has(Said::Lost)) {
+        if rule_on(Rule::RefusedMeansNotWritten) && (self.has(Vote::Yes) || self.has(Vote::Lost)) {
             return Some(QuorumOutcome::Unknown);
         }
         self.complete().then_some(QuorumOutcome::NotStored)
@@ -136,7 +136,7 @@ impl Tally {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::layout::changes::Order;
+    use crate::layout::changes::LayoutOrder;
     use crate::layout::members::Layout;
     use crate::layout::placement::Placement;
     use crate::layout::seats::Seats;
@@ -243,7 +243,7 @@ mod tests {
         ) {
             let (one, mut seats) = (NodeId(1), Seats::first(&Layout::first((1..=count).map(NodeId).collect())));
             seats.seats.values_mut().filter(|seat| seat.node == one).for_each(|seat| seat.rests = true);
-            let returns = seats.ordered(Order::Wake(one), |_| false).unwrap();
+            let returns = seats.ordered(LayoutOrder::Wake(one), |_| false).unwrap();
             let [old, new] = [&seats, &returns].map(|it| Placement::new(it).view_of_slot(slot, wanted));
             let pick = |mask: u16| -> BTreeSet<NodeId> {
                 (1..=count).filter(|node| mask >> node & 1 == 1).map(NodeId).collect()
@@ -269,11 +269,11 @@ mod tests {
             let before = Seats::first(&Layout::first(members));
             let (one, new) = (NodeId(1), NodeId(99));
             let order = match kind {
-                0 => Order::Replace { old: one, new, zone: None },
-                1 => Order::Join { node: new, weight: 3, zone: None },
-                2 => Order::Drain(one),
-                3 => Order::Rest(one),
-                _ => Order::Weigh { node: one, weight: 9 },
+                0 => LayoutOrder::Replace { old: one, new, zone: None },
+                1 => LayoutOrder::Join { node: new, weight: 3, zone: None },
+                2 => LayoutOrder::Drain(one),
+                3 => LayoutOrder::Rest(one),
+                _ => LayoutOrder::Weigh { node: one, weight: 9 },
             };
             let copied = |seats: &Seats| {
                 let ends = |seats: Seats, node: &NodeId| seats.copied_by(*node).unwrap();
@@ -281,12 +281,12 @@ mod tests {
             };
             let copying = before.ordered(order, |_| false).unwrap();
             // The goal may change once more, also when all have copied.
-            let other = Order::Join { node: NodeId(98), weight: 1, zone: None };
+            let other = LayoutOrder::Join { node: NodeId(98), weight: 1, zone: None };
             let copying = match more {
                 _ if copying.change.is_none() => copying,
                 0 => copied(&copying).ordered(other, |_| false).unwrap(),
-                1 => copied(&copying).ordered(Order::Remove(NodeId(2)), |_| false).unwrap_or(copying),
-                2 => copying.ordered(Order::Remove(NodeId(2)), |_| false).unwrap_or(copying),
+                1 => copied(&copying).ordered(LayoutOrder::Remove(NodeId(2)), |_| false).unwrap_or(copying),
+                2 => copying.ordered(LayoutOrder::Remove(NodeId(2)), |_| false).unwrap_or(copying),
                 _ => copying,
             };
             let joint = copied(&copying);

@@ -66,7 +66,7 @@ impl RecordKey {
 
 /// Where a record stands between creation and deletion [F5].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
+pub enum RecordState {
     /// In use.
     Live,
     /// Being deleted: any node that reads the record completes the deletion.
@@ -83,7 +83,7 @@ pub struct Record {
     /// Starts at 1 and never restarts, not even by deletion and re-creation [F8].
     pub version: u64,
     /// Live, sealed or free.
-    pub state: State,
+    pub state: RecordState,
     /// What it says.
     pub value: Value,
 }
@@ -93,7 +93,7 @@ impl Record {
     #[must_use]
     pub fn user(&self) -> Option<&User> {
         match (self.state, &self.value) {
-            (State::Live, Value::User(user)) => Some(user),
+            (RecordState::Live, Value::User(user)) => Some(user),
             _ => None,
         }
     }
@@ -102,7 +102,7 @@ impl Record {
     #[must_use]
     pub fn session(&self) -> Option<&Session> {
         match (self.state, &self.value) {
-            (State::Live, Value::Session(session)) => Some(session),
+            (RecordState::Live, Value::Session(session)) => Some(session),
             _ => None,
         }
     }
@@ -111,7 +111,7 @@ impl Record {
     #[must_use]
     pub fn api_key(&self) -> Option<&ApiKey> {
         match (self.state, &self.value) {
-            (State::Live, Value::ApiKey(key)) => Some(key),
+            (RecordState::Live, Value::ApiKey(key)) => Some(key),
             _ => None,
         }
     }
@@ -120,7 +120,7 @@ impl Record {
     #[must_use]
     pub fn topic(&self) -> Option<&Topic> {
         match (self.state, &self.value) {
-            (State::Live, Value::Topic(topic)) => Some(topic),
+            (RecordState::Live, Value::Topic(topic)) => Some(topic),
             _ => None,
         }
     }
@@ -129,7 +129,7 @@ impl Record {
     #[must_use]
     pub fn subscription(&self) -> Option<&Subscription> {
         match (self.state, &self.value) {
-            (State::Live, Value::Subscription(subscription)) => Some(subscription),
+            (RecordState::Live, Value::Subscription(subscription)) => Some(subscription),
             _ => None,
         }
     }
@@ -138,7 +138,7 @@ impl Record {
     #[must_use]
     pub fn queue(&self) -> Option<&Queue> {
         match (self.state, &self.value) {
-            (State::Live, Value::Queue(queue)) => Some(queue),
+            (RecordState::Live, Value::Queue(queue)) => Some(queue),
             _ => None,
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! An acceptor answers only after what it answers is durable [R6].
 
-use super::record::{Record, State};
+use super::record::{Record, RecordState};
 use crate::base::ids::NodeId;
 use crate::base::rules::{Rule, rule_on};
 use serde::{Deserialize, Serialize};
@@ -172,7 +172,7 @@ pub fn first_move(latest: Option<&Accepted>, own: &Arc<Record>, floor: u64) -> M
         Some(accepted) if accepted.record == *own => Move::Own,
         // Also a free name at that version or later: our record may have been decided, then deleted.
         Some(accepted)
-            if accepted.record.state != State::Free
+            if accepted.record.state != RecordState::Free
                 || (rule_on(Rule::VersionsNeverRestart)
                     && accepted.record.version >= own.version) =>
         {

@@ -226,7 +226,7 @@ impl Replica {
     async fn give_found(
         &self,
         cell: &Arc<StreamCell>,
-        mut find: impl FnMut() -> Result<scan::Page, scan::LoadError> + Send + 'static,
+        mut find: impl FnMut() -> Result<scan::PlacePage, scan::LoadError> + Send + 'static,
     ) -> Result<RepairAnswer, ReplicaRefusal> {
         let (store, stream) = (self.store().clone(), cell.generation);
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;

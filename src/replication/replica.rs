@@ -32,7 +32,7 @@ use crate::protocol::op::{
     SubscriptionOp, Voter,
 };
 use crate::protocol::stream::{Bounds, Stream, StreamKind};
-use crate::store::{Admission, Refused, Store, Ticket, WriteClass};
+use crate::store::{Admission, NoRoom, Store, Ticket, WriteClass};
 use cache::LoadedStreams;
 use damaged::Damaged;
 use rows::{ROW_BYTES, row_ops};
@@ -254,8 +254,8 @@ impl Replica {
     /// [`ReplicaRefusal::Overloaded`], [`ReplicaRefusal::DiskFull`].
     pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, ReplicaRefusal> {
         self.parts.store.admit(class, bytes).map_err(|refused| match refused {
-            Refused::DiskFull => ReplicaRefusal::DiskFull,
-            Refused::Full => ReplicaRefusal::Overloaded,
+            NoRoom::DiskFull => ReplicaRefusal::DiskFull,
+            NoRoom::Full => ReplicaRefusal::Overloaded,
         })
     }
 

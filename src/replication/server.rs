@@ -2,7 +2,7 @@
 
 use super::operations::Operations;
 use super::operations::receive::{Granted, ReceiveError};
-use super::operations::wire::{Forwarded, Forwardee, Target};
+use super::operations::wire::{Forwarded, Forwardee, StreamVersion};
 use super::quorum::coordinator::StreamRef;
 use super::quorum::deadline::Deadline;
 use super::repair::{RepairAnswer, RepairRequest};
@@ -34,7 +34,7 @@ impl Operations {
     /// knows a newer record [F20], or the copy here is missing or damaged.
     async fn targeted(
         &self,
-        target: Target,
+        target: StreamVersion,
         deadline: Deadline,
     ) -> Result<StreamRef, ReplicaRefusal> {
         let stream = self.coordinator.stream_of(target.generation).ok_or(ReplicaRefusal::Behind)?;

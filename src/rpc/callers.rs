@@ -1,31 +1,31 @@
 //! Links to all other nodes, each made when it is first needed.
 
-use super::Caller;
+use super::CallingNode;
 use crate::base::ids::NodeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-type Make = Box<dyn Fn(NodeId) -> Arc<dyn Caller> + Send + Sync>;
+type Make = Box<dyn Fn(NodeId) -> Arc<dyn CallingNode> + Send + Sync>;
 
 /// Links to other nodes, shared by all callers.
 #[derive(Clone)]
-pub struct Callers(Arc<Inside>);
+pub struct Callers(Arc<CallerGuard>);
 
-struct Inside {
+struct CallerGuard {
     make: Make,
-    made: RwLock<BTreeMap<NodeId, Arc<dyn Caller>>>,
+    made: RwLock<BTreeMap<NodeId, Arc<dyn CallingNode>>>,
 }
 
 impl Callers {
     /// No links yet; `make` makes one when it is first needed.
     #[must_use]
-    pub fn new(make: impl Fn(NodeId) -> Arc<dyn Caller> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(Inside { make: Box::new(make), made: RwLock::default() }))
+    pub fn new(make: impl Fn(NodeId) -> Arc<dyn CallingNode> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(CallerGuard { make: Box::new(make), made: RwLock::default() }))
     }
 
     /// The link to a node.
     #[must_use]
-    pub fn get(&self, node: NodeId) -> Arc<dyn Caller> {
+    pub fn get(&self, node: NodeId) -> Arc<dyn CallingNode> {
         let made = self.0.made.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(caller) = made.get(&node) {
             return caller.clone();

@@ -1,8 +1,8 @@
 //! The calling end.
 
-use super::{CallError, Caller, Class, Frame, codec, write_frames};
+use super::{CallingNode, Class, Frame, RpcError, codec, write_frames};
 use crate::base::limits;
-use crate::base::seams::{Spawn, Stream};
+use crate::base::seams::{ByteStream, Spawn};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -19,18 +19,18 @@ use tokio_util::sync::CancellationToken;
 /// Frames waiting to be written.
 const OUTBOX: usize = 256;
 
-type Frames = Framed<Box<dyn Stream>, LengthDelimitedCodec>;
-type ReplySender = oneshot::Sender<Result<Bytes, CallError>>;
+type Frames = Framed<Box<dyn ByteStream>, LengthDelimitedCodec>;
+type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 
 /// What a connection is waiting for.
 #[derive(Default)]
-struct Waiting {
+struct OpenCalls {
     calls: BTreeMap<u64, ReplySender>,
     /// Since when calls wait and nothing at all was read.
     silent_since: Option<Instant>,
 }
 
-impl Waiting {
+impl OpenCalls {
     fn is_silent(&self) -> bool {
         self.silent_since.is_some_and(|since| since.elapsed() >= limits::PEER_SILENCE_TIME)
     }
@@ -38,21 +38,21 @@ impl Waiting {
 
 /// `None` once the connection is gone: what still waits is lost.
 #[derive(Clone)]
-struct Pending(Arc<Mutex<Option<Waiting>>>);
+struct PendingCalls(Arc<Mutex<Option<OpenCalls>>>);
 
-impl Pending {
-    fn with<T>(&self, look: impl FnOnce(&mut Option<Waiting>) -> T) -> T {
+impl PendingCalls {
+    fn with<T>(&self, look: impl FnOnce(&mut Option<OpenCalls>) -> T) -> T {
         look(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// Calls over one connection. When it is gone every call fails; a new client takes over.
-pub struct Client {
+pub struct PeerClient {
     class: Class,
     /// Bounds the repair calls under way; further ones wait for their turn.
     turns: Semaphore,
     outbox: mpsc::Sender<Bytes>,
-    pending: Pending,
+    pending: PendingCalls,
     next: AtomicU64,
     /// The far end's last beat.
     heard_ms: Arc<AtomicU64>,
@@ -63,12 +63,12 @@ pub struct Client {
 /// Takes the call off the list when its caller goes away, and tells the far end.
 struct CallGuard<'a> {
     id: u64,
-    client: &'a Client,
+    client: &'a PeerClient,
 }
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let waited = |w: &mut Option<Waiting>| w.as_mut()?.calls.remove(&self.id);
+        let waited = |w: &mut Option<OpenCalls>| w.as_mut()?.calls.remove(&self.id);
         if self.client.pending.with(waited).is_some() {
             let _ = self.client.outbox.try_send(Frame::Cancel { id: self.id }.encode());
         }
@@ -77,7 +77,7 @@ impl Drop for CallGuard<'_> {
 
 /// Ends the connection with the task that has this, however it ends.
 struct ConnectionGuard {
-    pending: Pending,
+    pending: PendingCalls,
     gone: CancellationToken,
 }
 
@@ -88,13 +88,13 @@ impl Drop for ConnectionGuard {
     }
 }
 
-impl Client {
+impl PeerClient {
     /// A client on a connected stream, for calls of one class.
     #[must_use]
-    pub fn new(stream: Box<dyn Stream>, class: Class, spawn: &dyn Spawn) -> Self {
+    pub fn new(stream: Box<dyn ByteStream>, class: Class, spawn: &dyn Spawn) -> Self {
         let (sink, frames) = Framed::new(stream, codec()).split();
         let (outbox, inbox) = mpsc::channel::<Bytes>(OUTBOX);
-        let pending = Pending(Arc::new(Mutex::new(Some(Waiting::default()))));
+        let pending = PendingCalls(Arc::new(Mutex::new(Some(OpenCalls::default()))));
         let gone = CancellationToken::new();
         let ends = || ConnectionGuard { pending: pending.clone(), gone: gone.clone() };
         spawn.task(Box::pin(write(sink, inbox, ends())));
@@ -119,34 +119,34 @@ impl Client {
     /// Whether calls wait and nothing at all was read for [`limits::PEER_SILENCE_TIME`].
     #[must_use]
     pub fn is_silent(&self) -> bool {
-        self.pending.with(|waiting| waiting.as_ref().is_none_or(Waiting::is_silent))
+        self.pending.with(|waiting| waiting.as_ref().is_none_or(OpenCalls::is_silent))
     }
 
     /// Calls the far end.
     ///
     /// # Errors
-    /// [`CallError`]; `NotSent` and `Refused(Overloaded)` mean that nothing was done.
+    /// [`RpcError`]; `NotSent` and `Refused(Overloaded)` mean that nothing was done.
     pub async fn call(
         &self,
         kind: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> Result<Bytes, CallError> {
+    ) -> Result<Bytes, RpcError> {
         let ends = Instant::now() + deadline;
         // Many receivers may cause comparisons at once: their calls wait here instead of failing.
         let _turn = match self.class {
             Class::Repair => match tokio::time::timeout_at(ends, self.turns.acquire()).await {
                 Ok(Ok(turn)) => Some(turn),
-                _ => return Err(CallError::NotSent),
+                _ => return Err(RpcError::NotSent),
             },
             Class::Control | Class::Data => None,
         };
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         self.pending.with(|waiting| {
-            let waiting = waiting.as_mut().ok_or(CallError::NotSent)?;
+            let waiting = waiting.as_mut().ok_or(RpcError::NotSent)?;
             if waiting.calls.len() >= self.class.calls_max() {
-                return Err(CallError::NotSent);
+                return Err(RpcError::NotSent);
             }
             waiting.calls.insert(id, answer);
             waiting.silent_since.get_or_insert_with(Instant::now);
@@ -160,17 +160,17 @@ impl Client {
         // A call that found no place in the outbox has certainly not left.
         match tokio::time::timeout_at(ends, self.outbox.reserve()).await {
             Ok(Ok(place)) => place.send(frame),
-            Ok(Err(_)) => return Err(CallError::NotSent),
+            Ok(Err(_)) => return Err(RpcError::NotSent),
             Err(_) => {
                 self.end_if_silent();
-                return Err(CallError::NotSent);
+                return Err(RpcError::NotSent);
             }
         }
         match tokio::time::timeout_at(ends, answered).await {
-            Ok(answer) => answer.unwrap_or(Err(CallError::Lost)),
+            Ok(answer) => answer.unwrap_or(Err(RpcError::Lost)),
             Err(_) => {
                 self.end_if_silent();
-                Err(CallError::Lost)
+                Err(RpcError::Lost)
             }
         }
     }
@@ -184,20 +184,20 @@ impl Client {
     }
 }
 
-impl Drop for Client {
+impl Drop for PeerClient {
     fn drop(&mut self) {
         self.gone.cancel();
     }
 }
 
-impl Caller for Client {
+impl CallingNode for PeerClient {
     fn call(
         &self,
         _class: Class,
         kind: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+    ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
         Box::pin(self.call(kind, body, deadline))
     }
 
@@ -254,7 +254,7 @@ async fn read(mut frames: SplitStream<Frames>, beats: Beats, ends: ConnectionGua
                 waits
             });
             if let (Some(waits), Some((_, body))) = (waits, answer) {
-                let _ = waits.send(body.map_err(CallError::from));
+                let _ = waits.send(body.map_err(RpcError::from));
             }
         }
     };

@@ -1,10 +1,10 @@
 //! Reaching another node: address, connection, TLS, greeting.
 
 use super::greeting::{Greeting, Myself, Unwelcome};
-use super::{Class, Client};
+use super::{Class, PeerClient};
 use crate::base::ids::{Boot, NodeId};
 use crate::base::limits;
-use crate::base::seams::{Net, Spawn, Stream};
+use crate::base::seams::{ByteStream, Net, Spawn};
 use crate::security::{PeerTls, node_of};
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub struct Whereabouts {
 /// Makes connections to other nodes.
 pub trait Dial: Send + Sync {
     /// One attempt; ends in bounded time.
-    fn dial(&self, node: NodeId, class: Class) -> BoxFuture<'_, Result<Client, DialError>>;
+    fn dial(&self, node: NodeId, class: Class) -> BoxFuture<'_, Result<PeerClient, DialError>>;
     /// Where nodes are; attempts are made anew when it changes.
     fn addresses(&self) -> watch::Receiver<BTreeMap<NodeId, Whereabouts>>;
 }
@@ -70,7 +70,7 @@ pub struct Dialer {
 
 impl Dialer {
     /// Connects; answers also which node its certificate shows (`None` without TLS).
-    async fn connect(&self, at: SocketAddr) -> io::Result<(Box<dyn Stream>, Option<NodeId>)> {
+    async fn connect(&self, at: SocketAddr) -> io::Result<(Box<dyn ByteStream>, Option<NodeId>)> {
         let stream = self.net.connect(at).await?;
         let Some(tls) = &self.tls else { return Ok((stream, None)) };
         let connector = tokio_rustls::TlsConnector::from(tls.client_config());
@@ -87,7 +87,7 @@ impl Dialer {
         at: SocketAddr,
         class: Class,
         is: Option<NodeId>,
-    ) -> Result<(Client, Greeting), DialError> {
+    ) -> Result<(PeerClient, Greeting), DialError> {
         let unreachable = |error| DialError::Unreachable { at, error };
         let (mut stream, shown) = tokio::time::timeout(limits::PEER_CONNECT_TIME, self.connect(at))
             .await
@@ -101,20 +101,20 @@ impl Dialer {
         let greeting = self.me.greet(&mut stream, class, is.or(shown)).await;
         let far = greeting.map_err(|error| DialError::Unwelcome { at, error })?;
         tracing::debug!(node = %far.node, boot = far.boot.0, ?class, %at, "connected");
-        Ok((Client::new(stream, class, &*self.spawn), far))
+        Ok((PeerClient::new(stream, class, &*self.spawn), far))
     }
 
     /// Finds out which node is at an address; ends in bounded time.
     ///
     /// # Errors
     /// [`DialError`].
-    pub async fn knock(&self, at: SocketAddr) -> Result<(Client, Greeting), DialError> {
+    pub async fn knock(&self, at: SocketAddr) -> Result<(PeerClient, Greeting), DialError> {
         self.meet(at, Class::Control, None).await
     }
 }
 
 impl Dial for Dialer {
-    fn dial(&self, node: NodeId, class: Class) -> BoxFuture<'_, Result<Client, DialError>> {
+    fn dial(&self, node: NodeId, class: Class) -> BoxFuture<'_, Result<PeerClient, DialError>> {
         Box::pin(async move {
             let known = self.addresses.borrow().get(&node).copied().ok_or(DialError::NoAddress)?;
             let (client, _) = self.meet(known.at, class, Some(node)).await?;

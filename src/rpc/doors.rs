@@ -5,7 +5,7 @@ use super::{Class, Handler, Whereabouts, serve};
 use crate::base::connections::{Admitted, Connections};
 use crate::base::ids::{Boot, NodeId};
 use crate::base::limits;
-use crate::base::seams::{Listener, Spawn, Stream};
+use crate::base::seams::{ByteStream, Listener, Spawn};
 use crate::security::{PeerTls, node_of};
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +34,7 @@ pub struct Doors {
 
 /// Why a connection was not served.
 #[derive(Debug, thiserror::Error)]
-enum Refused {
+enum TurnedAway {
     #[error("the handshake failed: {0}")]
     Handshake(#[from] io::Error),
     #[error(transparent)]
@@ -45,7 +45,7 @@ enum Refused {
     Outdated,
 }
 
-impl Refused {
+impl TurnedAway {
     fn reason(&self) -> &'static str {
         match self {
             Self::Handshake(_) => "handshake",
@@ -63,7 +63,7 @@ type InboundConnections = BTreeMap<Who, (Boot, CancellationToken)>;
 /// joins must not replace its connection as a member.
 type Who = (NodeId, Class, bool);
 
-struct Inside {
+struct DoorPass {
     doors: Doors,
     guests: Mutex<InboundConnections>,
     said: RefusalLog,
@@ -77,7 +77,7 @@ struct Inside {
 struct RefusalLog(Mutex<BTreeMap<(IpAddr, String), Instant>>);
 
 impl RefusalLog {
-    fn is_news(&self, from: IpAddr, refused: &Refused) -> bool {
+    fn is_news(&self, from: IpAddr, refused: &TurnedAway) -> bool {
         let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         said.retain(|_, at| at.elapsed() < SAID_TIME);
         let what = (from, refused.to_string());
@@ -100,7 +100,7 @@ impl Doors {
     pub async fn run(self, listener: &dyn Listener) {
         let (guests, said, closed) =
             (Mutex::default(), RefusalLog::default(), CancellationToken::new());
-        let inside = Arc::new(Inside { doors: self, guests, said, closed });
+        let inside = Arc::new(DoorPass { doors: self, guests, said, closed });
         let _closes = inside.closed.clone().drop_guard();
         let [of_members, of_strangers] =
             [(); 2].map(|()| Connections::new(limits::PEER_HANDSHAKES_MAX));
@@ -122,18 +122,23 @@ impl Doors {
     }
 }
 
-impl Inside {
+impl DoorPass {
     /// Whether another node is known to be at an address.
     fn is_known(&self, address: IpAddr) -> bool {
         let is_there = |node: &Whereabouts| node.at.ip().to_canonical() == address.to_canonical();
         self.doors.addresses.borrow().values().any(is_there)
     }
 
-    async fn receive(self: Arc<Self>, stream: Box<dyn Stream>, from: SocketAddr, slot: Admitted) {
+    async fn receive(
+        self: Arc<Self>,
+        stream: Box<dyn ByteStream>,
+        from: SocketAddr,
+        slot: Admitted,
+    ) {
         let opened = tokio::select! {
             biased;
             opened = self.open(stream) => opened,
-            () = slot.evicted() => Err(Refused::Full),
+            () = slot.evicted() => Err(TurnedAway::Full),
         };
         let opened = opened
             .and_then(|(stream, far)| Stay::begin(&self, &far).map(|stay| (stream, far, stay)));
@@ -161,8 +166,11 @@ impl Inside {
         }
     }
 
-    async fn open(&self, stream: Box<dyn Stream>) -> Result<(Box<dyn Stream>, Greeting), Refused> {
-        let (mut stream, shown): (Box<dyn Stream>, _) = match &self.doors.tls {
+    async fn open(
+        &self,
+        stream: Box<dyn ByteStream>,
+    ) -> Result<(Box<dyn ByteStream>, Greeting), TurnedAway> {
+        let (mut stream, shown): (Box<dyn ByteStream>, _) = match &self.doors.tls {
             None => (stream, None),
             Some(tls) => {
                 let acceptor = tokio_rustls::TlsAcceptor::from(tls.server_config());
@@ -189,23 +197,25 @@ impl Inside {
 
 /// A connection that is being served: counted until it ends.
 struct Stay {
-    inside: Arc<Inside>,
+    inside: Arc<DoorPass>,
     who: Who,
     /// A newer connection took its place.
     replaced: CancellationToken,
 }
 
 impl Stay {
-    fn begin(inside: &Arc<Inside>, far: &Greeting) -> Result<Self, Refused> {
+    fn begin(inside: &Arc<DoorPass>, far: &Greeting) -> Result<Self, TurnedAway> {
         let who = (far.node, far.class, far.cluster != NO_CLUSTER);
         let replaced = CancellationToken::new();
         {
             let mut guests = inside.guests();
             match guests.get(&who) {
                 // A connection of an earlier start of the node arrives late.
-                Some((boot, _)) if *boot > far.boot => return Err(Refused::Outdated),
+                Some((boot, _)) if *boot > far.boot => return Err(TurnedAway::Outdated),
                 Some((_, older)) => older.cancel(),
-                None if guests.len() >= limits::PEER_CONNECTIONS_MAX => return Err(Refused::Full),
+                None if guests.len() >= limits::PEER_CONNECTIONS_MAX => {
+                    return Err(TurnedAway::Full);
+                }
                 None => {}
             }
             guests.insert(who, (far.boot, replaced.clone()));
@@ -231,16 +241,16 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::base::seams::SystemSpawn;
-    use crate::rpc::Client;
+    use crate::rpc::PeerClient;
     use bytes::Bytes;
     use futures_util::future::BoxFuture;
     use tokio::sync::mpsc;
 
     /// Accepts what a test hands in.
-    struct Queue(tokio::sync::Mutex<mpsc::Receiver<(Box<dyn Stream>, SocketAddr)>>);
+    struct HandshakeQueue(tokio::sync::Mutex<mpsc::Receiver<(Box<dyn ByteStream>, SocketAddr)>>);
 
-    impl Listener for Queue {
-        fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
+    impl Listener for HandshakeQueue {
+        fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
             Box::pin(async {
                 let next = self.0.lock().await.recv().await;
                 next.ok_or_else(|| io::Error::other("the test is over"))
@@ -259,7 +269,7 @@ mod tests {
     }
 
     /// Serves as node 1, which knows node 2 to be at `MEMBER`. Returns a way to connect from any address.
-    fn serving() -> impl AsyncFn([u8; 4]) -> Box<dyn Stream> {
+    fn serving() -> impl AsyncFn([u8; 4]) -> Box<dyn ByteStream> {
         let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
         let (handlers, spawn) = (Arc::new(BTreeMap::from([(1, echo)])), Arc::new(SystemSpawn));
         let member = Whereabouts { at: (MEMBER, 7421).into(), boot: Boot(1) };
@@ -267,11 +277,11 @@ mod tests {
         let strangers = Arc::default();
         let doors = Doors { tls: None, me: me(1), handlers, strangers, addresses, spawn };
         let (connect, accepted) = mpsc::channel(1);
-        tokio::spawn(async move { doors.run(&Queue(accepted.into())).await });
+        tokio::spawn(async move { doors.run(&HandshakeQueue(accepted.into())).await });
         async move |from| {
             let (here, there) = tokio::io::duplex(1 << 16);
-            connect.send((Box::new(there) as Box<dyn Stream>, (from, 1).into())).await.unwrap();
-            Box::new(here) as Box<dyn Stream>
+            connect.send((Box::new(there) as Box<dyn ByteStream>, (from, 1).into())).await.unwrap();
+            Box::new(here) as Box<dyn ByteStream>
         }
     }
 
@@ -297,9 +307,9 @@ mod tests {
         let dial = async |sought| {
             let mut here = connect(MEMBER).await;
             let greeted = me(2).greet(&mut here, Class::Data, Some(NodeId(sought))).await;
-            greeted.map(|_| Client::new(here, Class::Data, &SystemSpawn))
+            greeted.map(|_| PeerClient::new(here, Class::Data, &SystemSpawn))
         };
-        let call = async |client: &Client| {
+        let call = async |client: &PeerClient| {
             client.call(1, Bytes::from_static(b"hello"), Duration::from_secs(5)).await.is_ok()
         };
         let first = dial(1).await.unwrap();
@@ -315,10 +325,10 @@ mod tests {
     fn refused_peers_are_logged_once_each_and_do_not_flood_the_log() {
         let said = RefusalLog::default();
         let from = |last: u8| IpAddr::from([127, 0, 0, last]);
-        assert!(said.is_news(from(1), &Refused::Full));
-        assert!(!said.is_news(from(1), &Refused::Full));
-        assert!(said.is_news(from(1), &Refused::Outdated));
-        let told = (2..=255).filter(|last| said.is_news(from(*last), &Refused::Full)).count();
+        assert!(said.is_news(from(1), &TurnedAway::Full));
+        assert!(!said.is_news(from(1), &TurnedAway::Full));
+        assert!(said.is_news(from(1), &TurnedAway::Outdated));
+        let told = (2..=255).filter(|last| said.is_news(from(*last), &TurnedAway::Full)).count();
         assert_eq!(told, SAID_MAX - 2);
     }
 }

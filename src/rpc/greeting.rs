@@ -4,7 +4,7 @@
 use super::Class;
 use crate::base::ids::{Boot, NodeId};
 use crate::base::limits;
-use crate::base::seams::Stream;
+use crate::base::seams::ByteStream;
 use serde::{Deserialize, Serialize};
 use std::io;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -106,7 +106,7 @@ impl Myself {
     /// [`Unwelcome`].
     pub async fn greet(
         &self,
-        stream: &mut dyn Stream,
+        stream: &mut dyn ByteStream,
         class: Class,
         is: Option<NodeId>,
     ) -> Result<Greeting, Unwelcome> {
@@ -134,7 +134,7 @@ impl Myself {
     /// [`Unwelcome`].
     pub async fn welcome(
         &self,
-        stream: &mut dyn Stream,
+        stream: &mut dyn ByteStream,
         shown: Option<NodeId>,
     ) -> Result<Greeting, Unwelcome> {
         // It is answered whatever it said, so that both ends know what is wrong.
@@ -179,7 +179,7 @@ async fn in_time(
     tokio::time::timeout(limits::PEER_GREETING_TIME, both).await.map_err(|_| Unwelcome::Slow)?
 }
 
-async fn write(stream: &mut dyn Stream, greeting: &Greeting) -> Result<(), Unwelcome> {
+async fn write(stream: &mut dyn ByteStream, greeting: &Greeting) -> Result<(), Unwelcome> {
     stream.write_all(&encode(greeting)).await?;
     stream.flush().await?;
     Ok(())
@@ -191,7 +191,7 @@ fn encode(greeting: &Greeting) -> Vec<u8> {
     [&MAGIC[..], &length.to_be_bytes(), &body].concat()
 }
 
-async fn read(stream: &mut dyn Stream) -> Result<Greeting, Unwelcome> {
+async fn read(stream: &mut dyn ByteStream) -> Result<Greeting, Unwelcome> {
     let mut magic = [0; MAGIC.len()];
     stream.read_exact(&mut magic).await?;
     let length = stream.read_u32().await? as usize;

@@ -1,7 +1,7 @@
 //! Calls that lay in a buffer [R54].
 #![allow(clippy::unwrap_used)]
 
-use super::{CallError, CallRefusal, Class, Client, Handler, serve};
+use super::{CallRefusal, Class, Handler, PeerClient, RpcError, serve};
 use crate::base::limits;
 use crate::base::seams::SystemSpawn;
 use bytes::Bytes;
@@ -71,7 +71,7 @@ impl AsyncWrite for Frozen {
 }
 
 /// A client, the switch that freezes its connection, and how many of its calls were begun.
-fn line() -> (Client, Ice, Arc<AtomicUsize>) {
+fn line() -> (PeerClient, Ice, Arc<AtomicUsize>) {
     let (here, there) = tokio::io::duplex(1 << 16);
     let (ice, begun) = (Ice::default(), Arc::new(AtomicUsize::new(0)));
     let counted = begun.clone();
@@ -83,10 +83,10 @@ fn line() -> (Client, Ice, Arc<AtomicUsize>) {
     let handlers = Arc::new(BTreeMap::from([(1, echo)]));
     let far = Box::new(Frozen(there, ice.clone()));
     tokio::spawn(serve(far, Class::Data, handlers, Arc::new(SystemSpawn)));
-    (Client::new(Box::new(here), Class::Data, &SystemSpawn), ice, begun)
+    (PeerClient::new(Box::new(here), Class::Data, &SystemSpawn), ice, begun)
 }
 
-async fn call(client: &Client, deadline: Duration) -> Result<Bytes, CallError> {
+async fn call(client: &PeerClient, deadline: Duration) -> Result<Bytes, RpcError> {
     client.call(1, Bytes::from_static(b"x"), deadline).await
 }
 
@@ -98,7 +98,7 @@ async fn r54_a_call_that_lay_frozen_longer_than_it_lives_is_never_begun() {
     assert!(call(&client, Duration::from_secs(1)).await.is_ok());
     ice.freeze();
     let second = Duration::from_secs(1);
-    assert_eq!(call(&client, second).await, Err(CallError::Lost), "nobody answers");
+    assert_eq!(call(&client, second).await, Err(RpcError::Lost), "nobody answers");
     sleep(second).await;
     ice.thaw();
     // All that was sent before this call has been read.
@@ -122,7 +122,7 @@ async fn r54_a_call_that_lay_frozen_for_half_its_life_is_begun_all_the_same() {
     };
     assert!(late.await.is_ok(), "half of its life was left");
     assert_eq!(begun.load(Ordering::SeqCst), 1);
-    assert_eq!(CallError::from(CallRefusal::Late).to_string(), "the call came too late");
+    assert_eq!(RpcError::from(CallRefusal::Late).to_string(), "the call came too late");
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,7 +132,7 @@ async fn r54_a_line_on_which_nothing_is_read_dies_with_what_lies_on_it() {
     ice.freeze();
     let began = Instant::now();
     let stuck = call(&client, Duration::from_secs(3_600)).await;
-    assert_eq!(stuck, Err(CallError::Lost));
+    assert_eq!(stuck, Err(RpcError::Lost));
     assert!(began.elapsed() <= 2 * limits::PEER_QUIET_TIME, "{:?}", began.elapsed());
     ice.thaw();
     sleep(Duration::from_secs(1)).await;

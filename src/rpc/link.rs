@@ -2,7 +2,7 @@
 //! whenever it breaks, for as long as the node's address is known.
 
 use super::dialing::{Dial, Whereabouts};
-use super::{CallError, Caller, Class, Client};
+use super::{CallingNode, Class, PeerClient, RpcError};
 use crate::base::ids::NodeId;
 use crate::base::limits;
 use crate::base::seams::{Rng, Spawn};
@@ -29,11 +29,11 @@ pub struct LinkParts {
 }
 
 /// A link to one other node.
-pub struct Link {
+pub struct PeerLink {
     lines: [Arc<ClassConnection>; Class::ALL.len()],
 }
 
-impl Link {
+impl PeerLink {
     /// A link; it connects when it is called.
     #[must_use]
     pub fn new(parts: &LinkParts) -> Arc<Self> {
@@ -46,14 +46,14 @@ impl Link {
     }
 }
 
-impl Caller for Link {
+impl CallingNode for PeerLink {
     fn call(
         &self,
         class: Class,
         kind: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+    ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
         Box::pin(self.line(class).call(kind, body, deadline))
     }
 
@@ -65,11 +65,11 @@ impl Caller for Link {
 
 /// The state of a line.
 #[derive(Clone)]
-enum State {
+enum LinkState {
     /// An attempt is under way. `again`: the last one failed; else nothing bad is known yet.
     Dialing { again: bool },
     /// Calls can be made.
-    Up(Arc<Client>),
+    Up(Arc<PeerClient>),
     /// The last attempt, at this address, failed. The next one is not made before this time, unless the
     /// node moves or is started again.
     Down(Instant, Option<Whereabouts>),
@@ -86,7 +86,7 @@ struct ClassConnection {
     calls: Counter,
     bytes: Counter,
     /// Written by [`ClassConnection::keep`] alone.
-    state: watch::Sender<State>,
+    state: watch::Sender<LinkState>,
 }
 
 /// Resets the line when the task that keeps it ends.
@@ -108,18 +108,18 @@ impl Drop for Keeps {
         if self.is_gone {
             // As if the node had never been called. The state goes first, or it would overwrite that of a
             // new task.
-            self.line.state.send_replace(State::Dialing { again: false });
+            self.line.state.send_replace(LinkState::Dialing { again: false });
             self.line.begun.store(false, Ordering::Release);
         } else {
             // Calls must not wait for this line any more.
-            self.line.state.send_replace(State::Over);
+            self.line.state.send_replace(LinkState::Over);
         }
     }
 }
 
 impl ClassConnection {
     fn new(parts: LinkParts, class: Class) -> Arc<Self> {
-        let (state, _) = watch::channel(State::Dialing { again: false });
+        let (state, _) = watch::channel(LinkState::Dialing { again: false });
         let name = class.name();
         let calls = metrics::counter!("tertulia_peer_calls_total", "class" => name);
         let bytes = metrics::counter!("tertulia_peer_bytes_total", "class" => name);
@@ -128,9 +128,9 @@ impl ClassConnection {
 
     fn is_up(&self) -> bool {
         match &*self.state.borrow() {
-            State::Dialing { again } => !again,
-            State::Up(client) => Caller::is_up(&**client),
-            State::Down(..) | State::Over => false,
+            LinkState::Dialing { again } => !again,
+            LinkState::Up(client) => CallingNode::is_up(&**client),
+            LinkState::Down(..) | LinkState::Over => false,
         }
     }
 
@@ -139,7 +139,7 @@ impl ClassConnection {
         kind: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> Result<Bytes, CallError> {
+    ) -> Result<Bytes, RpcError> {
         if !self.begun.swap(true, Ordering::Acquire) {
             let keeps = Keeps { line: self.clone(), is_gone: false };
             self.parts.spawn.task(Box::pin(keeps.run()));
@@ -148,11 +148,11 @@ impl ClassConnection {
         let ends = now + deadline;
         let patience = ends.min(now + limits::PEER_WAIT_TIME);
         loop {
-            let client = self.client(patience).await.ok_or(CallError::NotSent)?;
+            let client = self.client(patience).await.ok_or(RpcError::NotSent)?;
             let left = ends.saturating_duration_since(Instant::now());
             match client.call(kind, body.clone(), left).await {
                 // The connection broke just now: a new one is made soon.
-                Err(CallError::NotSent) if !client.is_open() && Instant::now() < patience => {}
+                Err(RpcError::NotSent) if !client.is_open() && Instant::now() < patience => {}
                 answer => {
                     let answered = answer.as_ref().map_or(0, Bytes::len);
                     self.calls.increment(1);
@@ -164,18 +164,18 @@ impl ClassConnection {
     }
 
     /// The connection, if there is one until then.
-    async fn client(&self, until: Instant) -> Option<Arc<Client>> {
+    async fn client(&self, until: Instant) -> Option<Arc<PeerClient>> {
         let mut state = self.state.subscribe();
         let settled = state.wait_for(|state| match state {
-            State::Dialing { .. } => false,
-            State::Up(client) => client.is_open(),
+            LinkState::Dialing { .. } => false,
+            LinkState::Up(client) => client.is_open(),
             // Not worth waiting for, unless there is news that the line's keeper has not seen yet.
-            State::Down(next, tried) => *next >= until && self.address() == *tried,
-            State::Over => true,
+            LinkState::Down(next, tried) => *next >= until && self.address() == *tried,
+            LinkState::Over => true,
         });
         match &*tokio::time::timeout_at(until, settled).await.ok()?.ok()? {
-            State::Up(client) => Some(client.clone()),
-            State::Dialing { .. } | State::Down(..) | State::Over => None,
+            LinkState::Up(client) => Some(client.clone()),
+            LinkState::Dialing { .. } | LinkState::Down(..) | LinkState::Over => None,
         }
     }
 
@@ -198,13 +198,13 @@ impl ClassConnection {
                     said = None;
                     let began = Instant::now();
                     let client = Arc::new(client);
-                    self.state.send_replace(State::Up(client.clone()));
+                    self.state.send_replace(LinkState::Up(client.clone()));
                     client.closed().await;
                     metrics::counter!("tertulia_peer_lost_total").increment(1);
                     tracing::info!(%node, class = ?self.class, "the connection is gone");
                     if began.elapsed() >= limits::PEER_PAUSE_MAX {
                         pause = limits::PEER_PAUSE_MIN;
-                        self.state.send_replace(State::Dialing { again: false });
+                        self.state.send_replace(LinkState::Dialing { again: false });
                         continue;
                     }
                 }
@@ -238,7 +238,7 @@ impl ClassConnection {
         let next = Instant::now() + half + Duration::from_millis(by_chance);
         let node = self.parts.node;
         let mut addresses = self.parts.dial.addresses();
-        self.state.send_replace(State::Down(next, tried));
+        self.state.send_replace(LinkState::Down(next, tried));
         let moved = addresses.wait_for(|all| all.get(&node).copied() != tried);
         let moved = async {
             if moved.await.is_err() {
@@ -247,7 +247,7 @@ impl ClassConnection {
             }
         };
         let _ = tokio::time::timeout_at(next, moved).await;
-        self.state.send_replace(State::Dialing { again: true });
+        self.state.send_replace(LinkState::Dialing { again: true });
     }
 }
 

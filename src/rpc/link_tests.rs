@@ -45,7 +45,7 @@ impl Fake {
 }
 
 impl Dial for Fake {
-    fn dial(&self, _node: NodeId, class: Class) -> BoxFuture<'_, Result<Client, DialError>> {
+    fn dial(&self, _node: NodeId, class: Class) -> BoxFuture<'_, Result<PeerClient, DialError>> {
         Box::pin(async move {
             self.dials.fetch_add(1, Ordering::SeqCst);
             assert_eq!(self.at_once.fetch_add(1, Ordering::SeqCst), 0, "one attempt at a time");
@@ -64,7 +64,7 @@ impl Dial for Fake {
                     SystemSpawn.task(Box::pin(serving));
                 }
             }
-            Ok(Client::new(Box::new(here), class, &SystemSpawn))
+            Ok(PeerClient::new(Box::new(here), class, &SystemSpawn))
         })
     }
 
@@ -73,8 +73,8 @@ impl Dial for Fake {
     }
 }
 
-fn link(fake: &Arc<Fake>) -> Arc<Link> {
-    Link::new(&LinkParts {
+fn link(fake: &Arc<Fake>) -> Arc<PeerLink> {
+    PeerLink::new(&LinkParts {
         node: NodeId(2),
         dial: fake.clone(),
         spawn: Arc::new(SystemSpawn),
@@ -82,7 +82,7 @@ fn link(fake: &Arc<Fake>) -> Arc<Link> {
     })
 }
 
-async fn call(link: &Arc<Link>, deadline_ms: u64) -> Result<Bytes, CallError> {
+async fn call(link: &Arc<PeerLink>, deadline_ms: u64) -> Result<Bytes, RpcError> {
     let deadline = Duration::from_millis(deadline_ms);
     link.call(Class::Data, 1, Bytes::from_static(b"hi"), deadline).await
 }
@@ -132,16 +132,16 @@ async fn found_at_once(then: Whereabouts) {
     fake.addresses.send_replace(BTreeMap::from([(NodeId(2), at(7, 1))]));
     let link = link(&fake);
     let began = Instant::now();
-    assert_eq!(call(&link, 60_000).await, Err(CallError::NotSent));
+    assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
     assert!(began.elapsed() < Duration::from_secs(30), "not for as long as its deadline");
     // Waits until the pauses between attempts are longer than a call waits: from then on calls end at once.
-    while !matches!(&*link.line(Class::Data).state.borrow(), State::Down(next, _)
+    while !matches!(&*link.line(Class::Data).state.borrow(), LinkState::Down(next, _)
         if *next > Instant::now() + limits::PEER_WAIT_TIME + Duration::from_millis(200))
     {
         tokio::task::yield_now().await;
     }
     let dials = fake.dials.load(Ordering::SeqCst);
-    assert_eq!(call(&link, 60_000).await, Err(CallError::NotSent));
+    assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
     assert_eq!(fake.dials.load(Ordering::SeqCst), dials, "nobody was called for it");
     assert!(!link.is_up());
     *fake.far.lock().unwrap() = Far::Answers;
@@ -157,10 +157,10 @@ async fn found_at_once(then: Whereabouts) {
 async fn an_unresponsive_peer_stays_down_while_it_is_dialled_again() {
     let fake = Fake::new(Far::Refuses);
     let link = link(&fake);
-    assert_eq!(call(&link, 60_000).await, Err(CallError::NotSent));
+    assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
     *fake.far.lock().unwrap() = Far::Hangs;
     let mut state = link.line(Class::Data).state.subscribe();
-    let tried = state.wait_for(|state| matches!(state, State::Dialing { .. }));
+    let tried = state.wait_for(|state| matches!(state, LinkState::Dialing { .. }));
     tokio::time::timeout(Duration::from_secs(30), tried).await.expect("it is tried").unwrap();
     assert!(!link.is_up());
 }
@@ -170,11 +170,11 @@ async fn a_far_end_that_fell_silent_is_dropped_and_calls_on_it_are_lost() {
     let fake = Fake::new(Far::Silent);
     let link = link(&fake);
     // A short call proves nothing: the far end has been silent for too short a time.
-    assert_eq!(call(&link, 100).await, Err(CallError::Lost));
+    assert_eq!(call(&link, 100).await, Err(RpcError::Lost));
     assert!(link.is_up());
     let began = Instant::now();
     let (long, short) = tokio::join!(call(&link, 60_000), call(&link, 2_100));
-    assert_eq!((long, short), (Err(CallError::Lost), Err(CallError::Lost)));
+    assert_eq!((long, short), (Err(RpcError::Lost), Err(RpcError::Lost)));
     assert!(began.elapsed() < Duration::from_secs(50), "the long call ends with the connection");
     *fake.far.lock().unwrap() = Far::Answers;
     assert!(call(&link, 5_000).await.is_ok());
@@ -188,7 +188,7 @@ async fn a_node_that_nobody_names_any_more_is_not_dialled_until_it_returns() {
     };
     name(Some(at(7, 1)));
     let link = link(&fake);
-    assert_eq!(call(&link, 60_000).await, Err(CallError::NotSent));
+    assert_eq!(call(&link, 60_000).await, Err(RpcError::NotSent));
     name(None);
     let line = link.line(Class::Data);
     let ends = async {

@@ -33,12 +33,12 @@ mod link;
 mod server;
 
 pub use callers::Callers;
-pub use client::Client;
+pub use client::PeerClient;
 pub use dialing::{Dial, DialError, Dialer, Whereabouts};
 pub use doors::Doors;
 pub use frame::{CallRefusal, Frame};
 pub use greeting::{Greeting, Myself, NO_CLUSTER, Unwelcome};
-pub use link::{Link, LinkParts};
+pub use link::{LinkParts, PeerLink};
 pub use server::{Handler, serve};
 
 use crate::base::limits;
@@ -88,25 +88,25 @@ impl Class {
 }
 
 /// Makes calls to another node.
-pub trait Caller: Send + Sync {
+pub trait CallingNode: Send + Sync {
     /// Calls it.
     ///
     /// # Errors
-    /// [`CallError`]; `NotSent`, `Refused(Overloaded)` and `Refused(Late)` mean that nothing was done.
+    /// [`RpcError`]; `NotSent`, `Refused(Overloaded)` and `Refused(Late)` mean that nothing was done.
     fn call(
         &self,
         class: Class,
         kind: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> BoxFuture<'_, Result<Bytes, CallError>>;
+    ) -> BoxFuture<'_, Result<Bytes, RpcError>>;
     /// Whether an answer is to be expected: false once it was found unreachable or silent.
     fn is_up(&self) -> bool;
 }
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CallError {
+pub enum RpcError {
     /// The call never left: nothing was done.
     #[error("the call was not sent")]
     NotSent,

@@ -2,7 +2,7 @@
 
 use super::{CallRefusal, Class, Frame, codec, write_frames};
 use crate::base::limits;
-use crate::base::seams::{Spawn, Stream};
+use crate::base::seams::{ByteStream, Spawn};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt};
@@ -23,7 +23,7 @@ type RunningCalls = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
 /// Serves one connection of a class until it ends; `handlers` by kind. When this is dropped, what
 /// runs is cancelled.
 pub async fn serve(
-    stream: Box<dyn Stream>,
+    stream: Box<dyn ByteStream>,
     class: Class,
     handlers: Arc<BTreeMap<u16, Handler>>,
     spawn: Arc<dyn Spawn>,

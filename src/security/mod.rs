@@ -22,9 +22,9 @@ pub mod tokens;
 
 pub use datagrams::{DATAGRAM_SEAL_BYTES, DatagramSealer, DatagramSender};
 pub use keys::{ClusterSecret, DataKey, Keys, SecretError};
-pub use passwords::{Busy, Passwords};
+pub use passwords::{HashersBusy, Passwords};
 pub use receipts::ReceiptSealer;
 pub use sealing::{Sealed, content_mac, open_message, seal_message};
 pub use tls::peers::{PeerTls, node_of};
-pub use tls::{Certificate, ClientCa, Issued, Shown, TlsError, server_config};
+pub use tls::{Certificate, ClientCa, Issued, ShownCertificate, TlsError, server_config};
 pub use tokens::{Token, TokenKind};

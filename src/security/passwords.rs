@@ -26,7 +26,7 @@ const PARALLELISM_MAX: u32 = 4;
 /// As many passwords are being hashed and waiting as may be; try again later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too many passwords are being checked")]
-pub struct Busy;
+pub struct HashersBusy;
 
 /// Hashes and checks passwords.
 pub struct Passwords {
@@ -68,8 +68,8 @@ impl Passwords {
     /// The PHC string to store for a password.
     ///
     /// # Errors
-    /// [`Busy`] when too many wait already.
-    pub async fn hash(&self, password: &str) -> Result<String, Busy> {
+    /// [`HashersBusy`] when too many wait already.
+    pub async fn hash(&self, password: &str) -> Result<String, HashersBusy> {
         let scrypt = Scrypt::new_with_params(self.params);
         let salt: [u8; SALT_BYTES] = self.rng.bytes();
         self.run(password, move |password| {
@@ -85,8 +85,8 @@ impl Passwords {
     /// a string that cannot be read counts as none: as much work, and false.
     ///
     /// # Errors
-    /// [`Busy`] when too many wait already.
-    pub async fn verify(&self, password: &str, phc: Option<&str>) -> Result<bool, Busy> {
+    /// [`HashersBusy`] when too many wait already.
+    pub async fn verify(&self, password: &str, phc: Option<&str>) -> Result<bool, HashersBusy> {
         let stored = phc.and_then(|phc| PasswordHash::new(phc).ok()).filter(affordable);
         let known = stored.is_some();
         let hash = stored.unwrap_or_else(|| self.nobody.clone());
@@ -108,9 +108,9 @@ impl Passwords {
         &self,
         password: &str,
         work: impl FnOnce(&[u8]) -> T + Send + 'static,
-    ) -> Result<T, Busy> {
+    ) -> Result<T, HashersBusy> {
         let admitted = Arc::clone(&self.admitted);
-        let admitted = admitted.try_acquire_owned().map_err(|_| Busy)?;
+        let admitted = admitted.try_acquire_owned().map_err(|_| HashersBusy)?;
         let running = Arc::clone(&self.running).acquire_owned().await;
         let running = running.expect("this semaphore is never closed");
         let password = Zeroizing::new(password.as_bytes().to_vec());
@@ -259,12 +259,12 @@ mod tests {
             assert!(poll!(caller).is_pending());
         }
         assert_eq!(held.waiting(), PASSWORD_HASHES_AT_ONCE);
-        assert_eq!(passwords.hash("x").await, Err(Busy));
-        assert_eq!(passwords.verify("x", None).await, Err(Busy));
+        assert_eq!(passwords.hash("x").await, Err(HashersBusy));
+        assert_eq!(passwords.verify("x", None).await, Err(HashersBusy));
 
         // A caller that gives up while its work runs makes no room before the work is done.
         drop(callers.remove(0));
-        assert_eq!(passwords.hash("x").await, Err(Busy));
+        assert_eq!(passwords.hash("x").await, Err(HashersBusy));
         // A caller that gives up while waiting does.
         drop(callers.pop());
         let mut late = Box::pin(passwords.verify("x", None));

@@ -25,7 +25,7 @@ pub const RECEIPT_BYTES_MAX: usize = RECEIPT_CHARS_MAX / 4 * 3 - HEADER_BYTES - 
 
 /// Names one subkey of the receipt key, as the clear header does.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Subkey {
+struct ReceiptKey {
     node: NodeId,
     boot: Boot,
     /// Random bits of the sealer. Without them a node set back to an earlier boot by a restored
@@ -43,7 +43,7 @@ pub struct ReceiptSealer {
     start: u64,
     /// Receipts sealed so far. It is the nonce: no two receipts under one subkey share one.
     count: AtomicU64,
-    subkeys: Ciphers<Subkey>,
+    subkeys: Ciphers<ReceiptKey>,
 }
 
 impl ReceiptSealer {
@@ -74,8 +74,12 @@ impl ReceiptSealer {
             plain.len()
         );
         let count = self.count.fetch_add(1, Ordering::Relaxed);
-        let name =
-            Subkey { node: self.node, boot: self.boot, start: self.start, epoch: epoch_of(count) };
+        let name = ReceiptKey {
+            node: self.node,
+            boot: self.boot,
+            start: self.start,
+            epoch: epoch_of(count),
+        };
         let cipher = self.subkeys.get(&name).unwrap_or_else(|| {
             let cipher = self.derive(name);
             self.subkeys.keep(name, Arc::clone(&cipher));
@@ -109,7 +113,7 @@ impl ReceiptSealer {
         Some(plain)
     }
 
-    fn derive(&self, name: Subkey) -> Arc<Aes256Gcm> {
+    fn derive(&self, name: ReceiptKey) -> Arc<Aes256Gcm> {
         let info: [&[u8]; 5] = [
             PURPOSE,
             &name.node.0.to_be_bytes(),
@@ -138,7 +142,7 @@ fn bind(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_BYTES] {
     bound
 }
 
-fn write_header(name: Subkey, count: u64) -> [u8; HEADER_BYTES] {
+fn write_header(name: ReceiptKey, count: u64) -> [u8; HEADER_BYTES] {
     let mut header = [FORMAT; HEADER_BYTES];
     let fields = [name.node.0, name.boot.0, name.start, count];
     for (place, field) in header[1..].chunks_exact_mut(8).zip(fields) {
@@ -147,7 +151,7 @@ fn write_header(name: Subkey, count: u64) -> [u8; HEADER_BYTES] {
     header
 }
 
-fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(Subkey, u64)> {
+fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(ReceiptKey, u64)> {
     let (&FORMAT, fields) = header.split_first()? else {
         return None;
     };
@@ -155,7 +159,7 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(Subkey, u64)> {
         fields.chunks_exact(8).filter_map(|field| field.try_into().ok().map(u64::from_be_bytes));
     let (node, boot, start) = (fields.next()?, fields.next()?, fields.next()?);
     let count = fields.next()?;
-    let name = Subkey { node: NodeId(node), boot: Boot(boot), start, epoch: epoch_of(count) };
+    let name = ReceiptKey { node: NodeId(node), boot: Boot(boot), start, epoch: epoch_of(count) };
     Some((name, count))
 }
 

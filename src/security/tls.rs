@@ -30,7 +30,7 @@ use zeroize::Zeroizing;
 pub mod peers;
 mod shown;
 
-pub use shown::{Certificate, Shown};
+pub use shown::{Certificate, ShownCertificate};
 
 /// How long an issued certificate lives.
 const LIFE: Duration = Duration::days(90);
@@ -145,7 +145,7 @@ fn leaf(rng: &dyn Rng) -> (SecretKey, LeafKey, CertificateParams) {
 ///
 /// # Errors
 /// [`TlsError`] when the provider lacks a protocol version.
-pub fn server_config(shown: Arc<Shown>) -> Result<rustls::ServerConfig, TlsError> {
+pub fn server_config(shown: Arc<ShownCertificate>) -> Result<rustls::ServerConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?

@@ -6,7 +6,7 @@
 use super::codec::{self, HEADER_BYTES, Row};
 use super::disk::Backend;
 use super::journal::{Journal, Shelf};
-use super::mirror::{self, Side};
+use super::mirror::{self, RowCopy};
 use super::schema::{
     SCHEMA_KEY, SCHEMA_TAG, SCHEMA_VERSION, restart_unfinished_birth, settle_tables,
 };
@@ -34,10 +34,10 @@ const JOURNAL_TAG: u8 = 1;
 pub(super) const LOST_KEY: &[u8] = b"lost-write";
 
 /// A row of a table as it is to be.
-pub(super) type Change = (Vec<u8>, Option<(u8, Vec<u8>)>);
+pub(super) type RowChange = (Vec<u8>, Option<(u8, Vec<u8>)>);
 
 /// The row that says which record of the journal the tables lack first.
-pub(super) fn lacks_from(number: u64) -> Change {
+pub(super) fn lacks_from(number: u64) -> RowChange {
     (JOURNAL_KEY.to_vec(), Some((JOURNAL_TAG, number.to_le_bytes().to_vec())))
 }
 
@@ -97,9 +97,9 @@ impl Rows {
             };
             rows.into_iter().map(put).collect::<Option<BTreeMap<_, _>>>()
         };
-        let (damaged, rows) = match (whole(Side::Table), whole(Side::Mirror)) {
-            (None, Some(rows)) => (Side::Table, rows),
-            (Some(rows), None) => (Side::Mirror, rows),
+        let (damaged, rows) = match (whole(RowCopy::Table), whole(RowCopy::Mirror)) {
+            (None, Some(rows)) => (RowCopy::Table, rows),
+            (Some(rows), None) => (RowCopy::Mirror, rows),
             _ => return Ok(()),
         };
         tracing::warn!(
@@ -171,15 +171,15 @@ impl Rows {
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
-        match self.get_in(Side::Table, table, key) {
+        match self.get_in(RowCopy::Table, table, key) {
             Err(error) if table == Table::Node => {
-                self.get_in(Side::Mirror, table, key).or(Err(error))
+                self.get_in(RowCopy::Mirror, table, key).or(Err(error))
             }
             found => found,
         }
     }
 
-    fn get_in(&self, side: Side, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
+    fn get_in(&self, side: RowCopy, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
         self.read(side, table, |rows| {
             let Some(stored) = rows.get(key).map_err(|e| read_error(table, e))? else {
                 return expect_absence(table, rows, key).map(|()| None);
@@ -203,16 +203,16 @@ impl Rows {
         let is_whole = |rows: &Result<Vec<ScannedRow>, ReadError>| {
             rows.as_ref().is_ok_and(|rows| rows.iter().all(|(_, row)| row.is_ok()))
         };
-        let found = scan(Side::Table);
+        let found = scan(RowCopy::Table);
         if table != Table::Node || is_whole(&found) {
             return found;
         }
-        Some(scan(Side::Mirror)).filter(is_whole).unwrap_or(found)
+        Some(scan(RowCopy::Mirror)).filter(is_whole).unwrap_or(found)
     }
 
     fn scan_in(
         &self,
-        side: Side,
+        side: RowCopy,
         table: Table,
         range: (Bound<&[u8]>, Bound<&[u8]>),
         limit: usize,
@@ -291,7 +291,7 @@ impl Rows {
     /// Runs `work` on a snapshot of the table; a panic in it is damage.
     fn read<T>(
         &self,
-        side: Side,
+        side: RowCopy,
         table: Table,
         work: impl FnOnce(&Snapshot) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {

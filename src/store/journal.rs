@@ -97,7 +97,7 @@ impl Shelf {
 
 /// What is in a journal and not in the tables.
 #[derive(Debug, Default)]
-pub(super) struct Lacking {
+pub(super) struct Unapplied {
     /// Record by record.
     pub(super) changes: Vec<Changes>,
     /// A durable record does not open any more: what it changed is unknown.
@@ -119,13 +119,13 @@ impl Journal {
     ///
     /// # Errors
     /// When the disk fails, or a record is of no known form.
-    pub(super) fn open(shelf: &Arc<Shelf>, first: u64) -> io::Result<Option<(Self, Lacking)>> {
+    pub(super) fn open(shelf: &Arc<Shelf>, first: u64) -> io::Result<Option<(Self, Unapplied)>> {
         if shelf.tables_at == 0 {
             return Ok(None);
         }
         let mut bytes = vec![0; usize::try_from(shelf.tables_at).unwrap_or_default()];
         shelf.file.read(0, &mut bytes)?;
-        let (mut at, mut next, mut lacking) = (PAGE, first, Lacking::default());
+        let (mut at, mut next, mut lacking) = (PAGE, first, Unapplied::default());
         while at < bytes.len() {
             // What is left of earlier rounds has lower numbers.
             let Some((number, payload)) = record(&bytes, at).filter(|it| it.0 >= next) else {

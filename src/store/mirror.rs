@@ -14,12 +14,12 @@ const MIRROR: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("nod
 
 /// One of the two copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
+pub(super) enum RowCopy {
     Table,
     Mirror,
 }
 
-impl Side {
+impl RowCopy {
     /// The tag under which this copy stores a row, or that of a row stored here. The mirror has it inverted:
     /// a disk that stores equal pages only once would otherwise keep a single copy.
     pub(super) fn tag(self, tag: u8) -> u8 {
@@ -57,7 +57,7 @@ pub(super) fn put_rows(
         match row {
             Some((tag, bytes)) => {
                 let mut stored = mirror.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
-                codec::encode_into(stored.as_mut(), key, Side::Mirror.tag(*tag), bytes);
+                codec::encode_into(stored.as_mut(), key, RowCopy::Mirror.tag(*tag), bytes);
             }
             None => drop(mirror.remove(&key[..])?),
         }

@@ -23,7 +23,7 @@ mod writer;
 
 pub use codec::Row;
 pub use disk::{FileDisk, LockedOrIo};
-pub use space::{Admission, Refused, WriteClass};
+pub use space::{Admission, NoRoom, WriteClass};
 
 use crate::base::seams::{BlockFile, Spawn};
 use database::Rows;
@@ -38,7 +38,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
-use writer::{Message, Meters, Shared, Submission, Writer};
+use writer::{StoreState, Submission, Writer, WriterCommand, WriterMetrics};
 
 /// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -146,7 +146,7 @@ pub fn complete() -> RowOp {
 }
 
 /// Makes the row that every commit carries, from the commit's number.
-pub type Stamp = Arc<dyn Fn(u64) -> RowOp + Send + Sync>;
+pub type Stamper = Arc<dyn Fn(u64) -> RowOp + Send + Sync>;
 
 /// How a store writes.
 #[derive(Clone)]
@@ -154,7 +154,7 @@ pub struct StoreOptions {
     /// Bytes of the disk that growth leaves free (`limits::DISK_RESERVE_BYTES`).
     pub reserve_bytes: u64,
     /// One row added to every commit; it wins over a submitted row of the same key.
-    pub stamp: Stamp,
+    pub stamp: Stamper,
 }
 
 /// A row that is not what was put there. What it covers is unknown; it is neither a value nor an
@@ -270,7 +270,7 @@ impl OpenStore {
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
         let (messages, queue) = mpsc::unbounded_channel();
         let (ended_sender, ended) = watch::channel(());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(StoreState {
             rows: self.rows,
             space: Arc::new(Space::new(self.file, options.reserve_bytes)),
             last_commit: AtomicU64::new(last_commit),
@@ -284,7 +284,7 @@ impl OpenStore {
             journal: self.journal,
             held: None,
             is_crowded: false,
-            meters: Meters::new(),
+            meters: WriterMetrics::new(),
             _ended: ended_sender,
         };
         spawn.dedicated("store-writer", Box::pin(writer.run()));
@@ -296,8 +296,8 @@ impl OpenStore {
 /// committed and the file closed.
 #[derive(Clone)]
 pub struct Store {
-    shared: Arc<Shared>,
-    messages: mpsc::UnboundedSender<Message>,
+    shared: Arc<StoreState>,
+    messages: mpsc::UnboundedSender<WriterCommand>,
     ended: watch::Receiver<()>,
 }
 
@@ -324,8 +324,8 @@ impl Store {
     /// Reserves room for ops of so many bytes ([`RowOp::bytes`]), before they are submitted. Never waits.
     ///
     /// # Errors
-    /// [`Refused`], and then nothing was done.
-    pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, Refused> {
+    /// [`NoRoom`], and then nothing was done.
+    pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, NoRoom> {
         self.shared.space.admit(class, bytes)
     }
 
@@ -362,7 +362,7 @@ impl Store {
         let bytes = ops.iter().map(RowOp::bytes).sum();
         let submission = Submission { ops, bytes, admission, is_note, done };
         // A writer that stopped drops it, which resolves the ticket.
-        let _ = self.messages.send(Message::Submit(submission));
+        let _ = self.messages.send(WriterCommand::Submit(submission));
         Ticket(ticket)
     }
 
@@ -434,7 +434,7 @@ impl Store {
     /// are refused.
     pub async fn close(mut self) {
         // An error means that it is closing already; its end is waited for all the same.
-        let _ = self.messages.send(Message::Close);
+        let _ = self.messages.send(WriterCommand::Close);
         while self.ended.changed().await.is_ok() {}
     }
 }

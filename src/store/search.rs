@@ -10,7 +10,8 @@ use std::ops::Bound;
 /// A table as it was when a read began.
 pub(super) type Snapshot = ReadOnlyTable<&'static [u8], &'static [u8]>;
 /// A row as the tree has it, with its key; not verified.
-type Entry = (redb::AccessGuard<'static, &'static [u8]>, redb::AccessGuard<'static, &'static [u8]>);
+type RawRow =
+    (redb::AccessGuard<'static, &'static [u8]>, redb::AccessGuard<'static, &'static [u8]>);
 
 /// Turns a stored form into a row, whole or bare.
 pub(super) type Decode = fn(&[u8], &[u8]) -> Option<Row>;
@@ -21,7 +22,7 @@ fn neighbour(
     rows: &Snapshot,
     range: (Bound<&[u8]>, Bound<&[u8]>),
     last: bool,
-) -> Result<Option<Entry>, ReadError> {
+) -> Result<Option<RawRow>, ReadError> {
     let mut range = rows.range::<&[u8]>(range).map_err(|e| read_error(table, e))?;
     let entry = if last { range.next_back() } else { range.next() };
     entry.transpose().map_err(|e| read_error(table, e))

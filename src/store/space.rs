@@ -34,7 +34,7 @@ pub enum WriteClass {
 
 /// Why a write was not admitted. Nothing of it was done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Refused {
+pub enum NoRoom {
     /// Too many bytes wait for the disk.
     #[error("too many writes wait for the disk")]
     Full,
@@ -91,7 +91,7 @@ impl Space {
         self: &Arc<Self>,
         class: WriteClass,
         bytes: usize,
-    ) -> Result<Admission, Refused> {
+    ) -> Result<Admission, NoRoom> {
         let max = match class {
             WriteClass::Growth => STORE_WAITING_BYTES_MAX - STORE_WAITING_BYTES_RESERVE,
             WriteClass::Reserve => STORE_WAITING_BYTES_MAX,
@@ -100,14 +100,14 @@ impl Space {
         let before = self
             .waiting
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, more)
-            .map_err(|_| Refused::Full)?;
+            .map_err(|_| NoRoom::Full)?;
         let admission = Admission { space: self.clone(), bytes };
         if class == WriteClass::Growth {
             self.refresh(REFRESH_IDLE);
             // Waiting bytes are spoken for, and so is the batch that is being written now.
             let spoken_for = (before + bytes) as u64 + BATCH_WORST_BYTES;
             if self.free_bytes() < self.least_bytes().saturating_add(spoken_for) {
-                return Err(Refused::DiskFull);
+                return Err(NoRoom::DiskFull);
             }
         }
         Ok(admission)
@@ -210,10 +210,10 @@ mod tests {
         let (_, space) = space(1 << 40, 0);
         let growth = STORE_WAITING_BYTES_MAX - STORE_WAITING_BYTES_RESERVE;
         let all = space.admit(WriteClass::Growth, growth).unwrap();
-        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), Refused::Full);
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoRoom::Full);
         let rest = space.admit(WriteClass::Reserve, STORE_WAITING_BYTES_RESERVE).unwrap();
-        assert_eq!(space.admit(WriteClass::Reserve, 1).unwrap_err(), Refused::Full);
-        assert_eq!(space.admit(WriteClass::Reserve, usize::MAX).unwrap_err(), Refused::Full);
+        assert_eq!(space.admit(WriteClass::Reserve, 1).unwrap_err(), NoRoom::Full);
+        assert_eq!(space.admit(WriteClass::Reserve, usize::MAX).unwrap_err(), NoRoom::Full);
         drop((all, rest));
         assert_eq!(space.waiting_bytes(), 0);
         let _again = space.admit(WriteClass::Growth, growth).unwrap();
@@ -223,7 +223,7 @@ mod tests {
     fn r9_growth_stops_where_the_reserve_of_the_disk_begins() {
         let (_, space) = space(BATCH_WORST_BYTES + 1000 + 10, 1000);
         let ten = space.admit(WriteClass::Growth, 10).unwrap();
-        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), Refused::DiskFull);
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoRoom::DiskFull);
         let settles = space.admit(WriteClass::Reserve, 1 << 20).unwrap();
         drop((ten, settles));
         assert_eq!(space.waiting_bytes(), 0, "a refusal keeps nothing");
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn r9_a_disk_that_does_not_answer_counts_as_full() {
         let (_, space) = space(u64::MAX, 0);
-        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), Refused::DiskFull);
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoRoom::DiskFull);
         let _settle = space.admit(WriteClass::Reserve, 1).unwrap();
     }
 

@@ -286,7 +286,7 @@ async fn r9_an_emptied_store_takes_messages_again_though_its_file_is_as_long() {
         sent.push(key);
         store.shared.space.refresh(std::time::Duration::ZERO);
     };
-    assert_eq!(is_full, Refused::DiskFull);
+    assert_eq!(is_full, NoRoom::DiskFull);
     // All messages but the last one are removed.
     for key in &sent[..sent.len() - 1] {
         let removed = vec![delete(Table::Messages, key)];

@@ -7,7 +7,7 @@
 use super::database::{Changes, Committed, Rows, lacks_from, panic_text};
 use super::journal::{Journal, SHORT_BYTES_MAX, SHORT_ROWS_MAX};
 use super::space::{Admission, REFRESH_BUSY, Space};
-use super::{RowOp, Stamp, Table};
+use super::{RowOp, Stamper, Table};
 use crate::base::limits::{COMMIT_BYTES_MAX, COMMIT_ROWS_MAX};
 use metrics::{Counter, Gauge, Histogram};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,14 +29,14 @@ pub(super) struct Submission {
 }
 
 /// A message to the writer.
-pub(super) enum Message {
+pub(super) enum WriterCommand {
     Submit(Submission),
     /// Take no more, commit what was submitted, close the file.
     Close,
 }
 
 /// What the writer and the store's handles have in common.
-pub(super) struct Shared {
+pub(super) struct StoreState {
     pub(super) rows: Rows,
     pub(super) space: Arc<Space>,
     /// The number of the last commit that is durable.
@@ -48,21 +48,21 @@ pub(super) struct Shared {
 }
 
 pub(super) struct Writer {
-    pub(super) shared: Arc<Shared>,
-    pub(super) queue: mpsc::UnboundedReceiver<Message>,
-    pub(super) stamp: Stamp,
+    pub(super) shared: Arc<StoreState>,
+    pub(super) queue: mpsc::UnboundedReceiver<WriterCommand>,
+    pub(super) stamp: Stamper,
     pub(super) journal: Option<Journal>,
     /// The next submission, when it did not fit into the batch before it.
     pub(super) held: Option<Submission>,
     /// The last batch had more than one submission: there may be more that wait for a core.
     pub(super) is_crowded: bool,
-    pub(super) meters: Meters,
+    pub(super) meters: WriterMetrics,
     /// Dropped with the writer: how `close` learns of its end.
     pub(super) _ended: watch::Sender<()>,
 }
 
 /// The metrics of the store.
-pub(super) struct Meters {
+pub(super) struct WriterMetrics {
     commits: Counter,
     rows: Histogram,
     bytes: Histogram,
@@ -71,7 +71,7 @@ pub(super) struct Meters {
     free: Gauge,
 }
 
-impl Meters {
+impl WriterMetrics {
     pub(super) fn new() -> Self {
         Self {
             commits: metrics::counter!("tertulia_commits_total"),
@@ -227,10 +227,10 @@ impl Writer {
         Some(batch)
     }
 
-    fn open_message(&mut self, message: Message) -> Option<Submission> {
+    fn open_message(&mut self, message: WriterCommand) -> Option<Submission> {
         match message {
-            Message::Submit(submission) => Some(submission),
-            Message::Close => {
+            WriterCommand::Submit(submission) => Some(submission),
+            WriterCommand::Close => {
                 // What was sent before still comes; what is sent from now on is refused.
                 self.queue.close();
                 None

@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Mutex;
-use tertulia::base::seams::{Listener, Net, Stream};
+use tertulia::base::seams::{ByteStream, Listener, Net};
 use tokio::io::duplex;
 use tokio::sync::mpsc;
 
 /// A network in memory: connecting to an address reaches its listener.
 #[derive(Default)]
 pub struct MemoryNet {
-    listeners: Mutex<BTreeMap<SocketAddr, mpsc::UnboundedSender<Box<dyn Stream>>>>,
+    listeners: Mutex<BTreeMap<SocketAddr, mpsc::UnboundedSender<Box<dyn ByteStream>>>>,
 }
 
 struct MemoryListener {
-    incoming: tokio::sync::Mutex<mpsc::UnboundedReceiver<Box<dyn Stream>>>,
+    incoming: tokio::sync::Mutex<mpsc::UnboundedReceiver<Box<dyn ByteStream>>>,
     at: SocketAddr,
 }
 
 impl Listener for MemoryListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
         Box::pin(async {
             let stream = self.incoming.lock().await.recv().await;
             let gone = || io::Error::from(io::ErrorKind::ConnectionAborted);
@@ -35,14 +35,14 @@ impl Listener for MemoryListener {
 }
 
 impl Net for MemoryNet {
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn ByteStream>>> {
         Box::pin(async move {
             let (here, there) = duplex(1 << 16);
             let listeners = self.listeners.lock().unwrap();
             let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
             let listener = listeners.get(&to).ok_or_else(refused)?;
             listener.send(Box::new(there)).map_err(|_| refused())?;
-            Ok(Box::new(here) as Box<dyn Stream>)
+            Ok(Box::new(here) as Box<dyn ByteStream>)
         })
     }
 

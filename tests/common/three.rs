@@ -35,7 +35,7 @@ use tertulia::protocol::op::{
     Request, Seal, SettleAction, SettleItem, StoreOp,
 };
 use tertulia::protocol::record::{
-    Ending, Filter, Kind, Queue, QueueConfig, RecordKey, State, Topic, Value,
+    Ending, Filter, Kind, Queue, QueueConfig, RecordKey, RecordState, Topic, Value,
 };
 use tertulia::protocol::stream::{Loaded, MessageId, Place, Stream, StreamKind, SubscriptionSet};
 use tertulia::replication::Replication;
@@ -278,7 +278,7 @@ pub async fn put_queue(
         updated_ms: 0,
         purges: 0,
     };
-    let draft = Draft { generation, state: State::Live, value: Value::Queue(queue) };
+    let draft = Draft { generation, state: RecordState::Live, value: Value::Queue(queue) };
     registers.change(RecordKey::new(Kind::Queue, "q"), 0, draft).await.unwrap();
 }
 
@@ -292,7 +292,7 @@ async fn put_topic(registers: &Registers, wrapped: &[u8]) {
         created_ms: 0,
         updated_ms: 0,
     };
-    let draft = Draft { generation: STREAM, state: State::Live, value: Value::Topic(topic) };
+    let draft = Draft { generation: STREAM, state: RecordState::Live, value: Value::Topic(topic) };
     registers.change(RecordKey::new(Kind::Topic, "t"), 0, draft).await.unwrap();
 }
 
@@ -462,7 +462,7 @@ impl Three {
         }));
         for (_, member) in self.0.members.iter().enumerate().filter(|(from, _)| *from != node) {
             let stream = net.connect(at).await.unwrap();
-            let client = rpc::Client::new(stream, rpc::Class::Data, &**spawn);
+            let client = rpc::PeerClient::new(stream, rpc::Class::Data, &**spawn);
             *member.links[node].peer.lock().unwrap() = Some(Arc::new(RemotePeer::new(client)));
         }
     }

@@ -6,7 +6,7 @@ use super::{holds, nodes};
 use stateright::{Model, Property};
 use std::collections::BTreeSet;
 use tertulia::base::ids::NodeId;
-use tertulia::layout::birth::{Birth, BirthState, Round, Shown, Step};
+use tertulia::layout::birth::{Birth, BirthReport, BirthRound, BirthState, BirthStep};
 use tertulia::layout::members::Layout;
 
 const ADDRESSES: u8 = 4;
@@ -71,13 +71,13 @@ fn standing(far: Far) -> BirthState {
     }
 }
 
-fn shown(node: Node) -> Shown {
+fn shown(node: Node) -> BirthReport {
     says(node, standing(node.far))
 }
 
-fn says(node: Node, standing: BirthState) -> Shown {
+fn says(node: Node, standing: BirthState) -> BirthReport {
     let (node, seeds) = (NodeId(node.id.into()), seeds(node.seeds));
-    Shown { node, seeds, standing, version: 0, is_used: false }
+    BirthReport { node, seeds, standing, version: 0, is_used: false }
 }
 
 /// The state of a node after a round in which these addresses answered.
@@ -88,18 +88,19 @@ fn hear(world: &World, at: u8, answering: u8) -> Far {
         1 => Ok(shown(world.nodes[seed as usize])),
         _ => Err("nobody answers".to_owned()),
     };
-    let round: Round = others().map(|seed| (seed.to_string(), answer(seed))).collect();
+    let round: BirthRound = others().map(|seed| (seed.to_string(), answer(seed))).collect();
     let mut birth = Birth::new(shown(node));
     if let Far::Voted(members, heard) = node.far {
         // Votes that it heard of in earlier rounds still count: a vote never changes.
-        let earlier =
-            |id: NodeId| Ok(Shown { node: id, ..says(node, BirthState::Voted(layout(members))) });
+        let earlier = |id: NodeId| {
+            Ok(BirthReport { node: id, ..says(node, BirthState::Voted(layout(members))) })
+        };
         let _ = birth.hear(&nodes(heard).map(|id| (id.0.to_string(), earlier(id))).collect());
     }
     match (birth.hear(&round), node.far) {
-        (Step::Vote(layout), _) => Far::Voted(bits(&layout), 0),
-        (Step::Enter { layout, is_member }, _) => Far::InForce(bits(&layout), is_member),
-        (Step::Wait(_), Far::Voted(members, heard)) => {
+        (BirthStep::Vote(layout), _) => Far::Voted(bits(&layout), 0),
+        (BirthStep::Enter { layout, is_member }, _) => Far::InForce(bits(&layout), is_member),
+        (BirthStep::Wait(_), Far::Voted(members, heard)) => {
             let with_it = others().filter(|seed| answering >> seed & 1 == 1);
             let with_it = with_it.map(|seed| world.nodes[seed as usize]);
             let with_it =
@@ -107,7 +108,7 @@ fn hear(world: &World, at: u8, answering: u8) -> Far {
             let news = with_it.fold(0, |bits, it| bits | 1 << it.id);
             Far::Voted(members, heard | news & members)
         }
-        (Step::Wait(_), far) => far,
+        (BirthStep::Wait(_), far) => far,
     }
 }
 

@@ -6,7 +6,7 @@ use stateright::{Model, Property};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia::base::ids::Generation;
-use tertulia::protocol::record::{Record, State, Value};
+use tertulia::protocol::record::{Record, RecordState, Value};
 use tertulia::protocol::register::{Accepted, Acceptor, Ballot, Floor, Move, first_move, latest};
 
 const HOMES: u8 = 3;
@@ -70,7 +70,7 @@ fn vote(ballot: Ballot) -> Vote {
 }
 
 fn record((version, by): Made) -> Arc<Record> {
-    let state = if by == FREED { State::Free } else { State::Live };
+    let state = if by == FREED { RecordState::Free } else { RecordState::Live };
     let (generation, version) = (Generation([by; 16]), version.into());
     Arc::new(Record { generation, version, state, value: Value::Nothing })
 }

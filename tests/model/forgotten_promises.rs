@@ -6,7 +6,7 @@ use stateright::{Model, Property};
 use std::sync::Arc;
 use tertulia::base::ids::Generation;
 use tertulia::protocol::quorum::{covers, reached};
-use tertulia::protocol::record::{Record, State, Value};
+use tertulia::protocol::record::{Record, RecordState, Value};
 use tertulia::protocol::register::{Accepted, Acceptor, Ballot, latest};
 
 const HOMES: u8 = 3;
@@ -68,7 +68,7 @@ fn accepted((counter, by): (u8, u8)) -> Accepted {
     let record = Record {
         generation: Generation([by; 16]),
         version: 1,
-        state: State::Live,
+        state: RecordState::Live,
         value: Value::Nothing,
     };
     Accepted { ballot: ballot(counter), record: Arc::new(record) }

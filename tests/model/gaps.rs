@@ -11,7 +11,7 @@ use tertulia::base::ids::{Boot, LinkId, NodeId};
 use tertulia::crdt::context::DotSet;
 use tertulia::crdt::dot::{Dot, Origin};
 use tertulia::protocol::op::{SettleAction, SettleVote};
-use tertulia::protocol::stream::{Journey, Place, Progress, Stream, done_below};
+use tertulia::protocol::stream::{Journey, LinkProgress, Place, Stream, done_below};
 
 const REPLICAS: u8 = 3;
 const MESSAGES: u8 = 2;
@@ -171,7 +171,7 @@ impl Gaps {
         for (at, said) in (0..).zip(closing.told) {
             let Some((seen, open)) = said else { continue };
             let progress =
-                Progress { seen: seen.into(), open: (open > 0).then_some(u64::from(open)) };
+                LinkProgress { seen: seen.into(), open: (open > 0).then_some(u64::from(open)) };
             let journey: Journey = BTreeMap::from([(MINTER, progress)]);
             let journey = if seen > 0 { journey } else { Journey::new() };
             told.push((if at == 0 { MINTER.0 } else { NodeId(at) }, journey));

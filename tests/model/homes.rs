@@ -9,7 +9,7 @@ use tertulia::base::ids::{Generation, NodeId};
 use tertulia::base::rules::{Rule, without};
 use tertulia::layout::view::{View, ViewId};
 use tertulia::protocol::quorum::{covers, reached};
-use tertulia::protocol::record::{Record, State, Value};
+use tertulia::protocol::record::{Record, RecordState, Value};
 use tertulia::protocol::register::{Accepted, Acceptor, Ballot, latest};
 
 const NODES: u8 = 4;
@@ -71,7 +71,7 @@ struct Homes {
 
 fn record(by: u8) -> Arc<Record> {
     let (generation, value) = (Generation([by; 16]), Value::Nothing);
-    Arc::new(Record { generation, version: 1, state: State::Live, value })
+    Arc::new(Record { generation, version: 1, state: RecordState::Live, value })
 }
 
 fn ballot(counter: u8) -> Ballot {

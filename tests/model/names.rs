@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia::base::ids::Generation;
 use tertulia::base::rules::{Rule, without};
-use tertulia::protocol::record::{Record, State, Value};
+use tertulia::protocol::record::{Record, RecordState, Value};
 use tertulia::protocol::register::{Accepted, Acceptor, Ballot, Move, latest, next_move};
 
 const HOMES: u8 = 3;
@@ -64,7 +64,7 @@ fn vote(ballot: Ballot) -> Vote {
 
 fn record((version, by): Made) -> Arc<Record> {
     let (generation, version) = (Generation([by; 16]), version.into());
-    Arc::new(Record { generation, version, state: State::Live, value: Value::Nothing })
+    Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Nothing })
 }
 
 fn made(record: &Record) -> Made {

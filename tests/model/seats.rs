@@ -8,7 +8,7 @@ use stateright::{Model, Property};
 use tertulia::base::hlc::Hlc;
 use tertulia::base::ids::{Boot, NodeId, RequesterId};
 use tertulia::crdt::dot::Dot;
-use tertulia::layout::changes::{Order, Phase};
+use tertulia::layout::changes::{ChangePhase, LayoutOrder};
 use tertulia::layout::members::Layout;
 use tertulia::layout::placement::Placement;
 use tertulia::layout::seats::Seats;
@@ -79,7 +79,7 @@ enum Turn {
     /// A node went away, and the old members decide alone again.
     Back,
     /// Another order gives the change another goal.
-    Ordered(Order),
+    Ordered(LayoutOrder),
 }
 
 struct Handover {
@@ -87,21 +87,21 @@ struct Handover {
     /// The replica that has nothing at first.
     new: usize,
     /// The layouts, one after the other: the phase of the change, and the replicas that decide in it.
-    layouts: Vec<(Option<Phase>, View)>,
+    layouts: Vec<(Option<ChangePhase>, View)>,
 }
 
 impl Handover {
     fn new(without: Without) -> Self {
         Self::of(
             0b111,
-            Order::Replace { old: NodeId(2), new: NodeId(3), zone: None },
+            LayoutOrder::Replace { old: NodeId(2), new: NodeId(3), zone: None },
             without,
             Turn::None,
         )
     }
 
     /// An order in a cluster whose members all have a copy, and what happens to the change on its way.
-    fn of(members: u8, order: Order, without: Without, turn: Turn) -> Self {
+    fn of(members: u8, order: LayoutOrder, without: Without, turn: Turn) -> Self {
         let at = Seats::first(&Layout::first(nodes(members).collect()));
         Self { without, new: NEW, layouts: Self::carry_out(at, order, turn).0 }
     }
@@ -109,17 +109,17 @@ impl Handover {
     /// One of three members rested while the others had all copies, and is back.
     fn waking(turn: Turn) -> Self {
         let first = Seats::first(&Layout::first(nodes(0b111).collect()));
-        let (_, rested) = Self::carry_out(first, Order::Rest(BACK), Turn::None);
-        let (layouts, _) = Self::carry_out(rested, Order::Wake(BACK), turn);
+        let (_, rested) = Self::carry_out(first, LayoutOrder::Rest(BACK), Turn::None);
+        let (layouts, _) = Self::carry_out(rested, LayoutOrder::Wake(BACK), turn);
         Self { without: Without::Nothing, new: 2, layouts }
     }
 
     /// The layouts that an order leads to, and the last one.
     fn carry_out(
         mut at: Seats,
-        order: Order,
+        order: LayoutOrder,
         mut turn: Turn,
-    ) -> (Vec<(Option<Phase>, View)>, Seats) {
+    ) -> (Vec<(Option<ChangePhase>, View)>, Seats) {
         let mut layouts = Vec::new();
         let layout = |seats: &Seats| {
             let phase = seats.change.as_ref().map(|change| change.phase);
@@ -129,8 +129,9 @@ impl Handover {
         at = at.ordered(order, |_| false).unwrap();
         while at.change.is_some() {
             layouts.push(layout(&at));
-            let is_joint = at.change.as_ref().is_some_and(|change| change.phase == Phase::Joint);
-            let is_turn = is_joint || matches!(turn, Turn::Ordered(Order::Rest(_)));
+            let is_joint =
+                at.change.as_ref().is_some_and(|change| change.phase == ChangePhase::Joint);
+            let is_turn = is_joint || matches!(turn, Turn::Ordered(LayoutOrder::Rest(_)));
             at = match if is_turn { std::mem::take(&mut turn) } else { Turn::None } {
                 Turn::Back => at.stepped_back().unwrap(),
                 Turn::Ordered(order) => at.ordered(order, |_| false).unwrap(),
@@ -149,7 +150,7 @@ impl Handover {
     }
 
     /// The phase of the change under way in that version.
-    fn phase(&self, version: u8) -> Option<Phase> {
+    fn phase(&self, version: u8) -> Option<ChangePhase> {
         self.layouts[usize::from(version) - 1].0
     }
 
@@ -215,7 +216,7 @@ impl Handover {
             Without::Cover => world.told != 0,
             _ => covers(&view.before(), &nodes(world.told).collect()),
         };
-        let is_back = (phase, next) == (Phase::Joint, Some(Phase::Copy));
+        let is_back = (phase, next) == (ChangePhase::Joint, Some(ChangePhase::Copy));
         // The old members decide; the step that ends the change needs a majority of the new ones, too.
         let needed = if next.is_none() { view.clone() } else { view.before() };
         let knowing = (0..NODES).filter(|at| world.versions[*at as usize] >= version);
@@ -329,13 +330,13 @@ fn g16_r49_one_has_a_message_while_a_seat_changes_hands() {
 
 #[test]
 fn g16_r49_one_has_a_message_while_one_more_replica_comes() {
-    let join = Order::Join { node: NodeId(3), weight: 1, zone: None };
+    let join = LayoutOrder::Join { node: NodeId(3), weight: 1, zone: None };
     holds("a lease while a replica comes", Handover::of(0b11, join, Without::Nothing, Turn::None));
 }
 
 #[test]
 fn g16_r48_one_has_a_message_while_a_replica_leaves() {
-    let drain = Order::Drain(NodeId(2));
+    let drain = LayoutOrder::Drain(NodeId(2));
     holds(
         "a lease while a replica leaves",
         Handover::of(0b111, drain, Without::Nothing, Turn::None),
@@ -344,16 +345,16 @@ fn g16_r48_one_has_a_message_while_a_replica_leaves() {
 
 #[test]
 fn g16_r48_one_has_a_message_while_a_change_goes_back_a_phase() {
-    let join = Order::Join { node: NodeId(3), weight: 1, zone: None };
+    let join = LayoutOrder::Join { node: NodeId(3), weight: 1, zone: None };
     holds("the same, once back", Handover::of(0b1, join, Without::Nothing, Turn::Back));
 }
 
 #[test]
 fn g16_r48_one_has_a_message_while_a_change_gets_another_goal() {
-    let join = Order::Join { node: NodeId(3), weight: 1, zone: None };
-    let leaves = Turn::Ordered(Order::Remove(NodeId(1)));
+    let join = LayoutOrder::Join { node: NodeId(3), weight: 1, zone: None };
+    let leaves = Turn::Ordered(LayoutOrder::Remove(NodeId(1)));
     holds("the same, and one leaves", Handover::of(0b11, join, Without::Nothing, leaves));
-    let drain = Order::Drain(NodeId(2));
+    let drain = LayoutOrder::Drain(NodeId(2));
     let comes = Turn::Ordered(join);
     holds("one leaves, and one comes", Handover::of(0b111, drain, Without::Nothing, comes));
 }
@@ -367,7 +368,7 @@ fn g19_one_has_a_message_while_a_member_that_rested_returns() {
     assert!(!reached(before, &one_other) && reached(returning, &one_other));
     holds("a lease while a replica returns", waking);
     // The member rests again before it has copied everything: what it has helped to decide stays.
-    let again = Turn::Ordered(Order::Rest(BACK));
+    let again = Turn::Ordered(LayoutOrder::Rest(BACK));
     holds("the same, and it rests again", Handover::waking(again));
 }
 
@@ -376,7 +377,7 @@ fn g19_one_has_a_message_while_a_member_that_rested_returns() {
 fn g19_two_that_return_at_once_do_not_vote_before_they_have_copied() {
     let id = ViewId { version: 1, hash: 0 };
     let view = |nodes: u8| View::new(id, vec![self::nodes(nodes).collect()]);
-    let (copy, all) = (Some(Phase::Copy), view(0b111));
+    let (copy, all) = (Some(ChangePhase::Copy), view(0b111));
     let layouts = vec![(None, view(0b1)), (copy, all.clone()), (None, all)];
     breaks(
         "two replicas return at once",

@@ -12,7 +12,7 @@ use tertulia::api::Readiness;
 use tertulia::base::rng::SystemRng;
 use tertulia::broker::cluster::layout::Ordered;
 use tertulia::config::Settings;
-use tertulia::layout::changes::Order;
+use tertulia::layout::changes::LayoutOrder;
 use tertulia::node::{Node, Parts, StartError};
 use tertulia::security::ClusterSecret;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -259,7 +259,7 @@ async fn f13_a_node_born_alone_joins_like_a_new_one_if_it_holds_nothing() {
     places.says(0, "\"ready\":true").await;
     // What the other node holds by now would be lost.
     let by = again.broker().access.authenticate_basic("ana", PASSWORD, HERE).await.unwrap();
-    let order = Order::Join { node: other.id(), weight: 1, zone: None };
+    let order = LayoutOrder::Join { node: other.id(), weight: 1, zone: None };
     let ordered = Ordered { order, accepts_loss: false, is_dry: false };
     let refused = again.broker().cluster.change_layout(&by, ordered).await.unwrap_err();
     let refused = format!("{refused:?}");

@@ -16,7 +16,7 @@ use tertulia::base::ids::SessionId;
 use tertulia::base::limits::OPERATION_TIME;
 use tertulia::base::names::UserName;
 use tertulia::broker::access::rights::right_name;
-use tertulia::broker::cluster::{ClusterState, Liveness, Role};
+use tertulia::broker::cluster::{ClusterState, NodeLiveness, NodeRole};
 use tertulia::broker::messages::stats::{CopyState, QueueStats};
 use tertulia::broker::{
     Action, Broker, Caller, Deleted, Durability, Messages, Outcome, OutgoingMessage, Owned,
@@ -25,7 +25,9 @@ use tertulia::broker::{
 };
 use tertulia::message::envelope::Body;
 use tertulia::metadata::{Draft, Forgetting};
-use tertulia::protocol::record::{Ending, Kind, Queue, RecordKey, Right, Start, State, Value};
+use tertulia::protocol::record::{
+    Ending, Kind, Queue, RecordKey, RecordState, Right, Start, Value,
+};
 use tertulia::store::Table;
 
 impl Cluster {
@@ -554,9 +556,9 @@ async fn f5_a_node_that_was_away_completes_no_deletion_that_was_taken_back() {
         let draft = Draft { generation: made.record.generation, state, value };
         registers.change(key_of(jobs), version, draft).await.unwrap().version
     };
-    let sealed = turn(made.record.version, State::Sealed, Ending::IfEmpty).await;
+    let sealed = turn(made.record.version, RecordState::Sealed, Ending::IfEmpty).await;
     cluster.stop_node(2).await;
-    turn(sealed, State::Live, Ending::No).await;
+    turn(sealed, RecordState::Live, Ending::No).await;
     cluster.put_many(&by).await;
     cluster.start_node(2).await;
     let lives = async |broker: &Broker| broker.objects.get_queue(&by, jobs).await.is_ok();
@@ -746,7 +748,7 @@ async fn g19_every_node_reports_the_counts_of_the_majority_and_absent_members() 
     assert_eq!(taken.len(), 1);
 
     let gone = |state: &ClusterState| {
-        state.members.iter().any(|it| it.liveness == Liveness::Dead && it.lacking.streams > 0)
+        state.members.iter().any(|it| it.liveness == NodeLiveness::Dead && it.lacking.streams > 0)
     };
     cluster.eventually(0, async |broker| gone(&broker.cluster.state().await)).await;
     // The worker that repairs with the lost member is reported as failing.
@@ -757,8 +759,8 @@ async fn g19_every_node_reports_the_counts_of_the_majority_and_absent_members() 
     cluster.eventually(0, async |broker| fails(broker).await).await;
     let state = cluster.broker(0).cluster.state().await;
     assert_eq!((state.members.len(), state.layout_version), (3, 1));
-    let third = state.members.iter().find(|it| it.liveness == Liveness::Dead).unwrap();
-    assert_eq!((third.node, third.role, third.streams), (cluster.ids[2], Role::Member, 1));
+    let third = state.members.iter().find(|it| it.liveness == NodeLiveness::Dead).unwrap();
+    assert_eq!((third.node, third.role, third.streams), (cluster.ids[2], NodeRole::Member, 1));
     assert_eq!(third.lacking.streams, 1);
     let is_it = |problem: &String| problem.contains("does not answer and may lack");
     assert!(state.problems.iter().any(is_it), "{:?}", state.problems);

@@ -15,8 +15,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia::base::names::Zone;
-use tertulia::config::{Advertise, Registration, Settings};
-use tertulia::node::recovery::Copy;
+use tertulia::config::{Advertise, RegistrationPolicy, Settings};
+use tertulia::node::recovery::SurvivingCopy;
 use tertulia::node::{Node, Parts, StartError};
 use tertulia::security::ClusterSecret;
 use tokio::sync::Notify;
@@ -176,7 +176,7 @@ impl Cluster {
         let mut settings = Settings::default();
         settings.http.listen = (Ipv4Addr::UNSPECIFIED, HTTP_PORT).into();
         settings.http.tls = false;
-        settings.auth.registration = Registration::Open;
+        settings.auth.registration = RegistrationPolicy::Open;
         // The cache is so small that rows are read from the disk again, and damage is found.
         settings.store.cache_bytes = 1 << 16;
         settings.cluster.zone = Zone::parse(&self.shared.zones.borrow()[at]).ok();
@@ -214,7 +214,8 @@ impl Cluster {
         let name = &self.machines[at].name;
         if self.machines[at].recovers.take() {
             let (parts, settings) = (self.parts(at), self.settings(at));
-            let copy = Copy::open(&parts, &settings).unwrap_or_else(|error| panic!("{error}"));
+            let copy =
+                SurvivingCopy::open(&parts, &settings).unwrap_or_else(|error| panic!("{error}"));
             copy.check_others(&parts, &settings).await.unwrap();
             copy.recover(&parts).await.unwrap();
         }

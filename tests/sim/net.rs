@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use tertulia::base::seams::{Datagrams, Listener, Net, Stream};
+use tertulia::base::seams::{ByteStream, Datagrams, Listener, Net};
 use turmoil::net::{TcpListener, TcpStream, UdpSocket};
 
 /// turmoil's TCP.
@@ -35,10 +35,10 @@ struct SimListener {
 }
 
 impl Listener for SimListener {
-    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
         Box::pin(async {
             let (tcp, far) = self.inner.accept().await?;
-            Ok((Box::new(tcp) as Box<dyn Stream>, far))
+            Ok((Box::new(tcp) as Box<dyn ByteStream>, far))
         })
     }
 
@@ -48,10 +48,10 @@ impl Listener for SimListener {
 }
 
 impl Net for SimNet {
-    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn ByteStream>>> {
         Box::pin(async move {
             let tcp = TcpStream::connect(to).await?;
-            Ok(Box::new(tcp) as Box<dyn Stream>)
+            Ok(Box::new(tcp) as Box<dyn ByteStream>)
         })
     }
 

@@ -3,7 +3,7 @@
 use super::grants::{Right, rights};
 use super::objects::present_list;
 use super::scalars::{Secret, Time};
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::protocol::record::{self, ApiKey};
 use poem_openapi::Object;
@@ -29,8 +29,10 @@ pub struct ApiKeyRequest {
 }
 
 impl Validate for ApiKeyRequest {
-    const BOUNDS: &'static [Bound] =
-        &[bound("name", Rule::Line(1, 128)), bound("scopes", Rule::Distinct(1, RIGHTS))];
+    const BOUNDS: &'static [Bound] = &[
+        bound("name", Constraint::Line(1, 128)),
+        bound("scopes", Constraint::Distinct(1, RIGHTS)),
+    ];
 
     fn validate(&self, faults: &mut Faults) {
         faults.text::<Self>("name", Some(&self.name));

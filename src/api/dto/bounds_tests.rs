@@ -1,70 +1,72 @@
 //! For each bounded field: values at its bounds are accepted, those beyond are refused with the field's name,
 //! and the document has the same bounds.
 #![allow(clippy::unwrap_used)]
-use super::validate::Rule;
+use super::validate::Constraint;
 use super::*;
 use crate::api::body::decode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// Values within and beyond a rule.
-fn samples(rule: Rule, template: &Value) -> (Vec<Value>, Vec<Value>) {
+fn samples(rule: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>) {
     let text = |n: usize| json!("a".repeat(n));
     let list = |n: usize| Value::Array(vec![template[0].clone(); n]);
     match rule {
-        Rule::Number(min, max) => {
+        Constraint::Number(min, max) => {
             (vec![json!(min), json!(max)], vec![json!(min - 1), json!(max + 1)])
         }
-        Rule::Text(min, max) | Rule::Printable(min, max) => {
+        Constraint::Text(min, max) | Constraint::Printable(min, max) => {
             let mut beyond = vec![text(max + 1)];
             beyond.extend(min.checked_sub(1).map(text));
-            if matches!(rule, Rule::Printable(..)) {
+            if matches!(rule, Constraint::Printable(..)) {
                 beyond.push(json!("aé"));
             }
             (vec![text(min), text(max)], beyond)
         }
-        Rule::Line(min, max) => {
+        Constraint::Line(min, max) => {
             let beyond = ["", "a\nb", "\0", "\u{7f}", "\u{9f}"].map(Value::from);
             (
                 vec![text(min), text(max), json!("é \u{a0}")],
                 [beyond.to_vec(), vec![text(max + 1)]].concat(),
             )
         }
-        Rule::Words(max) => {
+        Constraint::Words(max) => {
             let beyond = vec![text(max + 1), json!(""), json!("a..b"), json!(".a"), json!("a.")];
             (vec![text(1), text(max), json!("a.b.é")], beyond)
         }
-        Rule::Name => {
+        Constraint::Name => {
             let beyond = vec![json!(""), text(129), json!("a b"), json!(".a"), json!("me")];
             (vec![text(1), text(128)], beyond)
         }
-        Rule::Queue => {
+        Constraint::Queue => {
             let beyond = vec![json!(""), text(129), json!("a b"), json!(".a")];
             (vec![text(1), text(128), json!("me")], beyond)
         }
-        Rule::QueueOrNone => {
+        Constraint::QueueOrNone => {
             (vec![json!(""), text(128)], vec![text(129), json!("a b"), json!(".a")])
         }
-        Rule::Node => {
+        Constraint::Node => {
             let beyond = vec![json!(""), text(15), text(17), json!("A".repeat(16))];
             (vec![text(16), json!("0123456789abcdef")], beyond)
         }
-        Rule::Base64 => {
+        Constraint::Base64 => {
             let beyond = ["YQ", "YQ=", "YR==", "YQ==YQ==", "YQ==\n", "a_b=", "YWJj="];
             let within = ["", "YQ==", "YWI=", "YWJj"];
             (within.map(Value::from).to_vec(), beyond.map(Value::from).to_vec())
         }
-        Rule::Items(min, max) => {
+        Constraint::Items(min, max) => {
             let mut beyond = vec![list(max + 1)];
             beyond.extend(min.checked_sub(1).map(list));
             (vec![list(min)], beyond)
         }
-        Rule::Distinct(min, max) => (vec![list(1)], vec![list(min - 1), list(2), list(max + 1)]),
-        Rule::Texts(items, most) => {
+        Constraint::Distinct(min, max) => {
+            (vec![list(1)], vec![list(min - 1), list(2), list(max + 1)])
+        }
+        Constraint::Texts(items, most) => {
             let beyond = vec![list(items + 1), json!([""]), json!(["a".repeat(most + 1)])];
             (vec![json!([]), json!(["a".repeat(most)])], beyond)
         }
-        Rule::Map(entries, bytes) => {
+        Constraint::Map(entries, bytes) => {
             let map = |n: usize| {
                 json!(
                     (0..n)

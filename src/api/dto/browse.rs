@@ -3,11 +3,11 @@
 use super::messages::{DeadLetterInfo, shown};
 use super::objects::present_list;
 use super::scalars::{Base64, Time};
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::base::limits;
 use crate::broker::messages::browse;
-use crate::broker::messages::redrive::{Letters, Redriven};
+use crate::broker::messages::redrive::{Letters, RedriveReport};
 use crate::broker::messages::send::Due;
 use crate::broker::messages::stats::{self, CopyState};
 use poem_openapi::{Enum, Object};
@@ -170,8 +170,8 @@ const IDS_MAX: usize = 100;
 impl Validate for RedriveRequest {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("max_messages", Rule::Number(1, limits::REDRIVE_BATCH_MAX as i64)),
-        bound("message_ids", Rule::Distinct(1, IDS_MAX)),
+        bound("max_messages", Constraint::Number(1, limits::REDRIVE_BATCH_MAX as i64)),
+        bound("message_ids", Constraint::Distinct(1, IDS_MAX)),
     ];
 
     fn validate(&self, faults: &mut Faults) {
@@ -204,8 +204,8 @@ pub struct RedriveResult {
     pub skipped_count: i64,
 }
 
-impl From<Redriven> for RedriveResult {
-    fn from(Redriven { moved, remaining, skipped }: Redriven) -> Self {
+impl From<RedriveReport> for RedriveResult {
+    fn from(RedriveReport { moved, remaining, skipped }: RedriveReport) -> Self {
         Self { moved_count: moved, remaining_count: remaining, skipped_count: skipped }
     }
 }
@@ -224,7 +224,7 @@ pub struct RescheduleRequest {
 
 impl Validate for RescheduleRequest {
     const BOUNDS: &'static [Bound] =
-        &[bound("delay_seconds", Rule::Number(0, limits::DELAY_SECONDS_MAX as i64))];
+        &[bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64))];
 
     fn validate(&self, faults: &mut Faults) {
         faults.number::<Self>("delay_seconds", self.delay_seconds);

@@ -2,7 +2,7 @@
 
 use super::page;
 use super::scalars::Time;
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use crate::protocol::record::{self, Grant};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
@@ -70,7 +70,7 @@ pub struct GrantRequest {
 }
 
 impl Validate for GrantRequest {
-    const BOUNDS: &'static [Bound] = &[bound("rights", Rule::Distinct(1, 4))];
+    const BOUNDS: &'static [Bound] = &[bound("rights", Constraint::Distinct(1, 4))];
 
     fn validate(&self, faults: &mut Faults) {
         faults.distinct::<Self>("rights", &self.rights);

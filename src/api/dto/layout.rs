@@ -1,11 +1,11 @@
 //! Who replicates what, and how that changes.
 
 use super::present;
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use crate::base::ids::NodeId;
 use crate::base::limits::WEIGHT_MAX;
 use crate::broker::cluster::layout::{ChangeState, LayoutState, Ordered};
-use crate::layout::changes::{Kind, Order, Phase};
+use crate::layout::changes::{ChangeKind, ChangePhase, LayoutOrder};
 use crate::layout::seats::Seat;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
@@ -61,15 +61,15 @@ pub enum LayoutChangeKind {
     Rest,
 }
 
-impl From<Kind> for LayoutChangeKind {
-    fn from(kind: Kind) -> Self {
+impl From<ChangeKind> for LayoutChangeKind {
+    fn from(kind: ChangeKind) -> Self {
         match kind {
-            Kind::Replace => Self::Replace,
-            Kind::Join => Self::Join,
-            Kind::Drain => Self::Drain,
-            Kind::Remove => Self::Remove,
-            Kind::Weights => Self::Weights,
-            Kind::Rest => Self::Rest,
+            ChangeKind::Replace => Self::Replace,
+            ChangeKind::Join => Self::Join,
+            ChangeKind::Drain => Self::Drain,
+            ChangeKind::Remove => Self::Remove,
+            ChangeKind::Weights => Self::Weights,
+            ChangeKind::Rest => Self::Rest,
         }
     }
 }
@@ -100,9 +100,9 @@ pub struct LayoutChangeRequest {
 
 impl Validate for LayoutChangeRequest {
     const BOUNDS: &'static [Bound] = &[
-        bound("node", Rule::Node),
-        bound("new_node", Rule::Node),
-        bound("weight", Rule::Number(1, WEIGHT_MAX as i64)),
+        bound("node", Constraint::Node),
+        bound("new_node", Constraint::Node),
+        bound("weight", Constraint::Number(1, WEIGHT_MAX as i64)),
     ];
 
     fn validate(&self, faults: &mut Faults) {
@@ -133,12 +133,12 @@ impl LayoutChangeRequest {
         let (node, new) = (id(&self.node), self.new_node.as_deref().map_or(NodeId(0), id));
         let weight = self.weight.and_then(|weight| u8::try_from(weight).ok()).unwrap_or(1);
         let order = match self.kind {
-            LayoutChangeKind::Replace => Order::Replace { old: node, new, zone: None },
-            LayoutChangeKind::Join => Order::Join { node, weight, zone: None },
-            LayoutChangeKind::Drain => Order::Drain(node),
-            LayoutChangeKind::Remove => Order::Remove(node),
-            LayoutChangeKind::Weights => Order::Weigh { node, weight },
-            LayoutChangeKind::Rest => Order::Rest(node),
+            LayoutChangeKind::Replace => LayoutOrder::Replace { old: node, new, zone: None },
+            LayoutChangeKind::Join => LayoutOrder::Join { node, weight, zone: None },
+            LayoutChangeKind::Drain => LayoutOrder::Drain(node),
+            LayoutChangeKind::Remove => LayoutOrder::Remove(node),
+            LayoutChangeKind::Weights => LayoutOrder::Weigh { node, weight },
+            LayoutChangeKind::Rest => LayoutOrder::Rest(node),
         };
         Ordered {
             order,
@@ -193,8 +193,8 @@ impl From<ChangeState> for LayoutChange {
             joining: ids(state.joining),
             leaving: ids(state.leaving),
             phase: match state.phase {
-                Some(Phase::Copy) => "copy",
-                Some(Phase::Joint) => "switch",
+                Some(ChangePhase::Copy) => "copy",
+                Some(ChangePhase::Joint) => "switch",
                 None => "done",
             }
             .to_owned(),

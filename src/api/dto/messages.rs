@@ -3,7 +3,7 @@
 use super::objects::objects;
 use super::present;
 use super::scalars::{Base64, Time};
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use crate::api::problem::Problem;
 use crate::base::limits;
 use crate::broker::messages::send::Due;
@@ -23,7 +23,8 @@ pub struct SendRequest {
 }
 
 impl Validate for SendRequest {
-    const BOUNDS: &'static [Bound] = &[bound("messages", Rule::Items(1, limits::SEND_BATCH_MAX))];
+    const BOUNDS: &'static [Bound] =
+        &[bound("messages", Constraint::Items(1, limits::SEND_BATCH_MAX))];
 
     fn validate(&self, faults: &mut Faults) {
         faults.items::<Self>("messages", self.messages.len());
@@ -78,14 +79,17 @@ pub struct OutgoingMessage {
 
 impl Validate for OutgoingMessage {
     const BOUNDS: &'static [Bound] = &[
-        bound("body_base64", Rule::Base64),
-        bound("content_type", Rule::Printable(1, limits::CONTENT_TYPE_CHARS_MAX)),
-        bound("attributes", Rule::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX)),
-        bound("routing_key", Rule::Words(limits::ROUTING_KEY_CHARS_MAX)),
-        bound("group", Rule::Text(1, limits::KEY_CHARS_MAX)),
-        bound("dedup_id", Rule::Text(1, limits::KEY_CHARS_MAX)),
-        bound("delay_seconds", Rule::Number(0, limits::DELAY_SECONDS_MAX as i64)),
-        bound("ttl_seconds", Rule::Number(1, limits::DELAY_SECONDS_MAX as i64)),
+        bound("body_base64", Constraint::Base64),
+        bound("content_type", Constraint::Printable(1, limits::CONTENT_TYPE_CHARS_MAX)),
+        bound(
+            "attributes",
+            Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
+        ),
+        bound("routing_key", Constraint::Words(limits::ROUTING_KEY_CHARS_MAX)),
+        bound("group", Constraint::Text(1, limits::KEY_CHARS_MAX)),
+        bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
+        bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
+        bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
     ];
 
     fn validate(&self, faults: &mut Faults) {
@@ -264,9 +268,9 @@ pub enum ReceiveFrom {
 impl Validate for ReceiveRequest {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("max_messages", Rule::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
-        bound("wait_seconds", Rule::Number(0, limits::WAIT_SECONDS_MAX as i64)),
-        bound("lease_seconds", Rule::Number(1, limits::LEASE_SECONDS_MAX as i64)),
+        bound("max_messages", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
+        bound("wait_seconds", Constraint::Number(0, limits::WAIT_SECONDS_MAX as i64)),
+        bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64)),
     ];
 
     fn validate(&self, faults: &mut Faults) {

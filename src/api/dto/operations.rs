@@ -86,16 +86,16 @@ impl From<cluster::ClusterState> for ClusterView {
 impl From<cluster::NodeState> for MemberView {
     fn from(state: cluster::NodeState) -> Self {
         let liveness = match state.liveness {
-            cluster::Liveness::Alive => "alive",
-            cluster::Liveness::Suspect => "suspect",
-            cluster::Liveness::Dead => "dead",
+            cluster::NodeLiveness::Alive => "alive",
+            cluster::NodeLiveness::Suspect => "suspect",
+            cluster::NodeLiveness::Dead => "dead",
         };
         let role = match state.role {
-            cluster::Role::Member => "member",
-            cluster::Role::Draining => "draining",
-            cluster::Role::Joining => "joining",
-            cluster::Role::Learner => "learner",
-            cluster::Role::Gateway => "gateway",
+            cluster::NodeRole::Member => "member",
+            cluster::NodeRole::Draining => "draining",
+            cluster::NodeRole::Joining => "joining",
+            cluster::NodeRole::Learner => "learner",
+            cluster::NodeRole::Gateway => "gateway",
         };
         let count = |streams| i32::try_from(streams).unwrap_or(i32::MAX);
         Self {

@@ -3,7 +3,7 @@
 use super::browse::QueueStats;
 use super::grants::{Right, rights};
 use super::scalars::Time;
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::base::limits;
 use crate::broker::{self, Broker, Caller, Entry, QueueChange};
@@ -103,25 +103,25 @@ pub struct QueueConfig {
 impl Validate for QueueConfig {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("lease_seconds", Rule::Number(1, limits::LEASE_SECONDS_MAX as i64)),
-        bound("max_message_bytes", Rule::Number(1, limits::MESSAGE_BYTES_MAX as i64)),
-        bound("replicas", Rule::Number(1, limits::REPLICAS_MAX as i64)),
+        bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64)),
+        bound("max_message_bytes", Constraint::Number(1, limits::MESSAGE_BYTES_MAX as i64)),
+        bound("replicas", Constraint::Number(1, limits::REPLICAS_MAX as i64)),
         bound(
             "retention_seconds",
-            Rule::Number(
+            Constraint::Number(
                 limits::RETENTION_SECONDS_MIN as i64,
                 limits::RETENTION_SECONDS_MAX as i64,
             ),
         ),
-        bound("delay_seconds", Rule::Number(0, limits::RETENTION_SECONDS_MAX as i64)),
-        bound("max_failures", Rule::Number(0, limits::FAILURES_MAX as i64)),
-        bound("backoff_min_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
-        bound("backoff_max_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
-        bound("dedup_seconds", Rule::Number(0, limits::DEDUP_SECONDS_MAX as i64)),
-        bound("max_renewal_seconds", Rule::Number(0, limits::LEASE_SECONDS_MAX as i64)),
-        bound("max_in_flight", Rule::Number(1, limits::IN_FLIGHT_MAX as i64)),
-        bound("max_bytes", Rule::Number(0, limits::STREAM_BYTES_MAX)),
-        bound("dead_letter", Rule::QueueOrNone),
+        bound("delay_seconds", Constraint::Number(0, limits::RETENTION_SECONDS_MAX as i64)),
+        bound("max_failures", Constraint::Number(0, limits::FAILURES_MAX as i64)),
+        bound("backoff_min_seconds", Constraint::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
+        bound("backoff_max_seconds", Constraint::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
+        bound("dedup_seconds", Constraint::Number(0, limits::DEDUP_SECONDS_MAX as i64)),
+        bound("max_renewal_seconds", Constraint::Number(0, limits::LEASE_SECONDS_MAX as i64)),
+        bound("max_in_flight", Constraint::Number(1, limits::IN_FLIGHT_MAX as i64)),
+        bound("max_bytes", Constraint::Number(0, limits::STREAM_BYTES_MAX)),
+        bound("dead_letter", Constraint::QueueOrNone),
     ];
 
     fn validate(&self, faults: &mut Faults) {

@@ -1,7 +1,7 @@
 //! Sessions.
 
 use super::scalars::{Secret, Time};
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::base::ids::SessionId;
 use crate::base::limits;
@@ -40,9 +40,12 @@ impl SessionRequest {
 impl Validate for SessionRequest {
     const BOUNDS: &'static [Bound] = &[
         // Whether it is a name is not told apart from whether it is known.
-        bound("username", Rule::Text(1, 128)),
-        bound("password", Rule::Text(1, 128)),
-        bound("ttl_seconds", Rule::Number(SESSION_SECONDS_MIN, limits::SESSION_SECONDS_MAX as i64)),
+        bound("username", Constraint::Text(1, 128)),
+        bound("password", Constraint::Text(1, 128)),
+        bound(
+            "ttl_seconds",
+            Constraint::Number(SESSION_SECONDS_MIN, limits::SESSION_SECONDS_MAX as i64),
+        ),
     ];
 
     fn validate(&self, faults: &mut Faults) {

@@ -3,22 +3,22 @@
 use super::objects::{present_list, present_objects};
 use super::present;
 use super::scalars::Time;
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use crate::api::problem::Problem;
 use crate::base::limits;
 use crate::broker::refusal::{Outcome, Refusal};
-use crate::broker::{Action, Lease, Reason, Settlement, Verdict};
+use crate::broker::{Action, ExtendedLease, Reason, Settlement, Verdict};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 
 /// Seconds of a lease.
-const LEASE_SECONDS: Rule = Rule::Number(1, limits::LEASE_SECONDS_MAX as i64);
+const LEASE_SECONDS: Constraint = Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64);
 /// Seconds for which a message that was given back is not due.
-const DELAY_SECONDS: Rule = Rule::Number(0, limits::DELAY_SECONDS_MAX as i64);
+const DELAY_SECONDS: Constraint = Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64);
 /// Characters of a reason.
-pub(in crate::api) const REASON: Rule = Rule::Text(0, limits::REASON_CHARS_MAX);
+pub(in crate::api) const REASON: Constraint = Constraint::Text(0, limits::REASON_CHARS_MAX);
 /// Characters of a receipt.
-const RECEIPT: Rule = Rule::Text(1, limits::RECEIPT_CHARS_MAX);
+const RECEIPT: Constraint = Constraint::Text(1, limits::RECEIPT_CHARS_MAX);
 
 /// A longer lease.
 #[derive(Debug, Object, Deserialize)]
@@ -52,7 +52,7 @@ pub struct LeaseView {
 impl LeaseView {
     /// A lease and its receipt.
     #[must_use]
-    pub fn new(receipt: String, lease: &Lease) -> Self {
+    pub fn new(receipt: String, lease: &ExtendedLease) -> Self {
         Self {
             receipt,
             lease_expires_at: Time(lease.expires_ms),
@@ -193,12 +193,12 @@ impl Validate for ReleaseItem {
     }
 }
 
-const BATCH: Rule = Rule::Items(0, limits::SETTLEMENT_BATCH_MAX);
+const BATCH: Constraint = Constraint::Items(0, limits::SETTLEMENT_BATCH_MAX);
 
 impl Validate for SettlementRequest {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("ack", Rule::Texts(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
+        bound("ack", Constraint::Texts(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
         bound("extend", BATCH),
         bound("release", BATCH),
     ];
@@ -330,7 +330,7 @@ pub struct SettlementResult {
 ///
 /// # Errors
 /// The word and the problem of a verdict that is not `done`.
-pub fn judge(verdict: Verdict) -> Result<Option<Lease>, (&'static str, Problem)> {
+pub fn judge(verdict: Verdict) -> Result<Option<ExtendedLease>, (&'static str, Problem)> {
     match verdict {
         Verdict::Done { lease } => Ok(lease),
         Verdict::Lost => Err(("lost", Refusal::LeaseLost.into())),

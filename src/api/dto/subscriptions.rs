@@ -3,7 +3,7 @@
 use super::browse::QueueStats;
 use super::objects::present_object;
 use super::scalars::Time;
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::base::limits;
 use crate::broker::{self, Broker, Entry, SubscriptionChange};
@@ -60,14 +60,14 @@ pub struct SubscriptionConfig {
 impl Validate for SubscriptionConfig {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("deliver_to", Rule::Queue),
-        bound("lease_seconds", Rule::Number(1, limits::LEASE_SECONDS_MAX as i64)),
-        bound("max_failures", Rule::Number(0, limits::FAILURES_MAX as i64)),
-        bound("backoff_min_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
-        bound("backoff_max_seconds", Rule::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
-        bound("max_renewal_seconds", Rule::Number(0, limits::LEASE_SECONDS_MAX as i64)),
-        bound("max_in_flight", Rule::Number(1, limits::IN_FLIGHT_MAX as i64)),
-        bound("dead_letter", Rule::QueueOrNone),
+        bound("deliver_to", Constraint::Queue),
+        bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64)),
+        bound("max_failures", Constraint::Number(0, limits::FAILURES_MAX as i64)),
+        bound("backoff_min_seconds", Constraint::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
+        bound("backoff_max_seconds", Constraint::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
+        bound("max_renewal_seconds", Constraint::Number(0, limits::LEASE_SECONDS_MAX as i64)),
+        bound("max_in_flight", Constraint::Number(1, limits::IN_FLIGHT_MAX as i64)),
+        bound("dead_letter", Constraint::QueueOrNone),
     ];
 
     fn validate(&self, faults: &mut Faults) {
@@ -102,8 +102,11 @@ pub struct SubscriptionFilter {
 
 impl Validate for SubscriptionFilter {
     const BOUNDS: &'static [Bound] = &[
-        bound("routing_key", Rule::Text(1, limits::ROUTING_KEY_CHARS_MAX)),
-        bound("attributes", Rule::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX)),
+        bound("routing_key", Constraint::Text(1, limits::ROUTING_KEY_CHARS_MAX)),
+        bound(
+            "attributes",
+            Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
+        ),
     ];
 
     fn validate(&self, faults: &mut Faults) {

@@ -2,7 +2,7 @@
 
 use super::grants::{Right, rights};
 use super::scalars::Time;
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::base::limits;
 use crate::broker::{self, Broker, Caller, Entry, TopicChange};
@@ -36,17 +36,17 @@ pub struct TopicConfig {
 impl Validate for TopicConfig {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("max_message_bytes", Rule::Number(1, limits::MESSAGE_BYTES_MAX as i64)),
-        bound("replicas", Rule::Number(1, limits::REPLICAS_MAX as i64)),
+        bound("max_message_bytes", Constraint::Number(1, limits::MESSAGE_BYTES_MAX as i64)),
+        bound("replicas", Constraint::Number(1, limits::REPLICAS_MAX as i64)),
         bound(
             "retention_seconds",
-            Rule::Number(
+            Constraint::Number(
                 limits::RETENTION_SECONDS_MIN as i64,
                 limits::RETENTION_SECONDS_MAX as i64,
             ),
         ),
-        bound("dedup_seconds", Rule::Number(0, limits::DEDUP_SECONDS_MAX as i64)),
-        bound("max_bytes", Rule::Number(0, limits::STREAM_BYTES_MAX)),
+        bound("dedup_seconds", Constraint::Number(0, limits::DEDUP_SECONDS_MAX as i64)),
+        bound("max_bytes", Constraint::Number(0, limits::STREAM_BYTES_MAX)),
     ];
 
     fn validate(&self, faults: &mut Faults) {

@@ -2,7 +2,7 @@
 
 use super::objects::present_object;
 use super::scalars::{Secret, Time};
-use super::validate::{Bound, Faults, Rule, Validate, bound};
+use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::base::limits::QUOTA_MAX;
 use crate::broker::{self, Entry, Quota, QuotaChange};
@@ -11,9 +11,9 @@ use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 
 /// Characters of a password.
-const PASSWORD: Rule = Rule::Text(8, 128);
+const PASSWORD: Constraint = Constraint::Text(8, 128);
 /// The value of a quota.
-const QUOTA: Rule = Rule::Number(0, QUOTA_MAX);
+const QUOTA: Constraint = Constraint::Number(0, QUOTA_MAX);
 
 /// What a user may be beside a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
@@ -39,7 +39,8 @@ pub struct Registration {
 }
 
 impl Validate for Registration {
-    const BOUNDS: &'static [Bound] = &[bound("username", Rule::Name), bound("password", PASSWORD)];
+    const BOUNDS: &'static [Bound] =
+        &[bound("username", Constraint::Name), bound("password", PASSWORD)];
 
     fn validate(&self, faults: &mut Faults) {
         faults.text::<Self>("username", Some(&self.username));
@@ -144,8 +145,8 @@ impl Validate for UserPatch {
     const MAY_BE_ABSENT: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("password", PASSWORD),
-        bound("current_password", Rule::Text(1, 128)),
-        bound("roles", Rule::Items(0, 1)),
+        bound("current_password", Constraint::Text(1, 128)),
+        bound("roles", Constraint::Items(0, 1)),
     ];
 
     fn validate(&self, faults: &mut Faults) {

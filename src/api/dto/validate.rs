@@ -21,7 +21,7 @@ const FAULTS_MAX: usize = 20;
 
 /// What a field may be.
 #[derive(Clone, Copy, Debug)]
-pub enum Rule {
+pub enum Constraint {
     /// A whole number within these.
     Number(i64, i64),
     /// A text of so many characters.
@@ -58,12 +58,12 @@ pub struct Bound {
     /// The field.
     pub field: &'static str,
     /// The rule.
-    pub rule: Rule,
+    pub rule: Constraint,
 }
 
 /// Shorthand for a row of `BOUNDS`.
 #[must_use]
-pub const fn bound(field: &'static str, rule: Rule) -> Bound {
+pub const fn bound(field: &'static str, rule: Constraint) -> Bound {
     Bound { field, rule }
 }
 
@@ -128,7 +128,7 @@ impl Faults {
 
     /// Checks a number of `T`, if given.
     pub fn number<T: Validate>(&mut self, field: &'static str, value: Option<impl Into<i64>>) {
-        let (Some(value), Rule::Number(min, max)) = (value.map(Into::into), rule::<T>(field))
+        let (Some(value), Constraint::Number(min, max)) = (value.map(Into::into), rule::<T>(field))
         else {
             return;
         };
@@ -141,34 +141,34 @@ impl Faults {
     pub fn text<T: Validate>(&mut self, field: &'static str, value: Option<&str>) {
         let Some(value) = value else { return };
         match rule::<T>(field) {
-            Rule::Name => {
+            Constraint::Name => {
                 if let Err(error) = UserName::parse(value) {
                     self.add(field, error.to_string(), "name");
                 }
             }
-            Rule::QueueOrNone if value.is_empty() => {}
-            Rule::Queue | Rule::QueueOrNone => {
+            Constraint::QueueOrNone if value.is_empty() => {}
+            Constraint::Queue | Constraint::QueueOrNone => {
                 if let Err(error) = QueueName::parse(value) {
                     self.add(field, error.to_string(), "name");
                 }
             }
-            Rule::Node if NodeId::parse(value).is_none() => {
+            Constraint::Node if NodeId::parse(value).is_none() => {
                 self.add(field, "a node's id has 16 digits, 0-9 and a-f", "pattern");
             }
-            Rule::Text(min, max) => self.length(field, value.chars().count(), min, max),
-            Rule::Printable(min, max) => {
+            Constraint::Text(min, max) => self.length(field, value.chars().count(), min, max),
+            Constraint::Printable(min, max) => {
                 self.length(field, value.chars().count(), min, max);
                 if !value.bytes().all(|b| matches!(b, b' '..=b'~')) {
                     self.add(field, "printable ASCII characters only", "pattern");
                 }
             }
-            Rule::Line(min, max) => {
+            Constraint::Line(min, max) => {
                 self.length(field, value.chars().count(), min, max);
                 if value.chars().any(char::is_control) {
                     self.add(field, "no control characters", "pattern");
                 }
             }
-            Rule::Words(max) => {
+            Constraint::Words(max) => {
                 self.length(field, value.chars().count(), 1, max);
                 if value.split('.').any(str::is_empty) {
                     self.add(field, "words joined by single dots", "pattern");
@@ -186,7 +186,10 @@ impl Faults {
 
     /// Checks how many items a list of `T` has.
     pub fn items<T: Validate>(&mut self, field: &'static str, count: usize) {
-        let (Rule::Items(min, max) | Rule::Distinct(min, max)) = rule::<T>(field) else { return };
+        let (Constraint::Items(min, max) | Constraint::Distinct(min, max)) = rule::<T>(field)
+        else {
+            return;
+        };
         if !(min..=max).contains(&count) {
             self.add(field, format!("{min} to {max} items"), "length");
         }
@@ -207,7 +210,9 @@ impl Faults {
         value: Option<&BTreeMap<String, String>>,
         is_key: fn(&str) -> bool,
     ) {
-        let (Some(map), Rule::Map(entries, bytes)) = (value, rule::<T>(field)) else { return };
+        let (Some(map), Constraint::Map(entries, bytes)) = (value, rule::<T>(field)) else {
+            return;
+        };
         if map.len() > entries {
             self.add(field, format!("at most {entries} entries"), "length");
         }
@@ -224,12 +229,12 @@ impl Faults {
 }
 
 /// The rule of a field.
-fn rule<T: Validate>(field: &str) -> Rule {
+fn rule<T: Validate>(field: &str) -> Constraint {
     let bound = T::BOUNDS.iter().find(|bound| bound.field == field);
     bound.expect("a checked field is in BOUNDS").rule
 }
 
-impl Rule {
+impl Constraint {
     /// What the document says: schema keywords and their values.
     #[must_use]
     pub fn keywords(&self) -> Vec<(&'static str, serde_json::Value)> {

@@ -9,13 +9,13 @@ use poem::{IntoResponse as _, Response};
 use serde_json::{Map, Value};
 
 /// A success.
-pub struct Said {
+pub struct MomAnswer {
     status: StatusCode,
     fields: Map<String, Value>,
     cookie: Option<HeaderValue>,
 }
 
-impl Said {
+impl MomAnswer {
     /// A sentence alone.
     pub fn new(message: impl Into<String>) -> Self {
         let fields = [("message".to_owned(), Value::String(message.into()))];
@@ -60,13 +60,13 @@ fn written(status: StatusCode, fields: Map<String, Value>, is_plain: bool) -> Re
 
 /// A refusal.
 #[derive(Debug)]
-pub struct Refused {
+pub struct MomRefusal {
     status: u16,
     message: String,
     retry_after: Option<i32>,
 }
 
-impl Refused {
+impl MomRefusal {
     /// This status, with a sentence.
     pub fn new(status: u16, message: impl Into<String>) -> Self {
         Self { status, message: message.into(), retry_after: None }
@@ -86,7 +86,7 @@ impl Refused {
     pub fn respond(self, is_plain: bool) -> Response {
         let status = StatusCode::from_u16(self.status);
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = Said { status, ..Said::new(self.message) }.respond(is_plain);
+        let mut response = MomAnswer { status, ..MomAnswer::new(self.message) }.respond(is_plain);
         if let Some(seconds) = self.retry_after {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
@@ -94,13 +94,13 @@ impl Refused {
     }
 }
 
-impl From<Refusal> for Refused {
+impl From<Refusal> for MomRefusal {
     fn from(refusal: Refusal) -> Self {
         Problem::from(refusal).into()
     }
 }
 
-impl From<Problem> for Refused {
+impl From<Problem> for MomRefusal {
     /// Statuses are the problem's, but what is wrong with a parameter is 400 here.
     fn from(problem: Problem) -> Self {
         let status = u16::try_from(problem.status).unwrap_or(500);
@@ -161,7 +161,7 @@ fn sentence(code: &str) -> &'static str {
 
 /// Answers a problem that was found before the handlers, in the form of these routes.
 pub fn speak(problem: Problem, call: MomCall, mut kept: Response) -> Response {
-    let mut response = Refused::from(problem).respond(call.is_plain).into_response();
+    let mut response = MomRefusal::from(problem).respond(call.is_plain).into_response();
     // `Allow` and the like.
     let others = |name: &HeaderName| *name != CONTENT_TYPE && *name != RETRY_AFTER;
     for (name, value) in kept.headers_mut().drain() {

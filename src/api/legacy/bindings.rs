@@ -1,7 +1,7 @@
 //! Associations: a subscription named like the queue, which delivers into it. A queue has one at
 //! a time. An exchange is a topic of its own.
 
-use super::answers::Refused;
+use super::answers::MomRefusal;
 use crate::broker::refusal::Refusal;
 use crate::broker::{Broker, Caller, Entry, SubscriptionChange, TopicChange};
 use crate::protocol::record::{Queue, Right};
@@ -20,7 +20,7 @@ pub fn exchange_of(topic: &str) -> Option<&str> {
 }
 
 /// Whether a put has made something: not if the name was in use already.
-fn is_new<T>(put: Result<(bool, T), Refusal>) -> Result<bool, Refused> {
+fn is_new<T>(put: Result<(bool, T), Refusal>) -> Result<bool, MomRefusal> {
     match put {
         Ok((created, _)) => Ok(created),
         Err(Refusal::ConfigDiffers(_) | Refusal::NameTaken { .. }) => Ok(false),
@@ -34,8 +34,8 @@ fn is_new<T>(put: Result<(bool, T), Refusal>) -> Result<bool, Refused> {
 /// `taken` when its name is in use.
 pub fn declared<T>(
     put: Result<(bool, T), Refusal>,
-    taken: impl FnOnce() -> Refused,
-) -> Result<(), Refused> {
+    taken: impl FnOnce() -> MomRefusal,
+) -> Result<(), MomRefusal> {
     if is_new(put)? { Ok(()) } else { Err(taken()) }
 }
 
@@ -43,11 +43,15 @@ pub fn declared<T>(
 ///
 /// # Errors
 /// 400 when there is none of that name.
-pub async fn own_queue(broker: &Broker, by: &Caller, name: &str) -> Result<Entry<Queue>, Refused> {
+pub async fn own_queue(
+    broker: &Broker,
+    by: &Caller,
+    name: &str,
+) -> Result<Entry<Queue>, MomRefusal> {
     match broker.objects.get_queue(by, name).await {
         Ok(entry) if entry.value.owner == by.user => Ok(entry),
         Ok(_) | Err(Refusal::QueueNotFound | Refusal::Forbidden { .. }) => {
-            Err(Refused::new(400, format!("No tiene una cola con el nombre {name}.")))
+            Err(MomRefusal::new(400, format!("No tiene una cola con el nombre {name}.")))
         }
         Err(other) => Err(other.into()),
     }
@@ -62,8 +66,8 @@ pub async fn associate(
     by: &Caller,
     topic: &str,
     queue: &Entry<Queue>,
-) -> Result<(), Refused> {
-    let taken = || Refused::new(409, format!("La cola {} ya tiene una asociación.", queue.name));
+) -> Result<(), MomRefusal> {
+    let taken = || MomRefusal::new(409, format!("La cola {} ya tiene una asociación.", queue.name));
     if !broker.objects.links_into(queue.record.generation).is_empty() {
         return Err(taken());
     }
@@ -79,7 +83,11 @@ pub async fn associate(
 ///
 /// # Errors
 /// Whatever keeps the caller from it; what is gone already is fine.
-pub async fn dissociate(broker: &Broker, by: &Caller, queue: &Entry<Queue>) -> Result<(), Refused> {
+pub async fn dissociate(
+    broker: &Broker,
+    by: &Caller,
+    queue: &Entry<Queue>,
+) -> Result<(), MomRefusal> {
     for (topic, name) in broker.objects.links_into(queue.record.generation) {
         match Box::pin(broker.objects.delete_subscription(by, &topic, &name, None)).await {
             // Another user's subscription: its owner may delete it, and sees in it that its queue is gone.
@@ -104,7 +112,7 @@ pub async fn open_exchange(
     broker: &Broker,
     by: &Caller,
     exchange: &str,
-) -> Result<String, Refused> {
+) -> Result<String, MomRefusal> {
     let topic = topic_of(exchange);
     match broker.objects.get_topic(by, &topic).await {
         // An existing topic has the rights that its owner gave it.

@@ -1,7 +1,7 @@
 //! The second document, made from the table.
 
 use super::schemas;
-use super::table::{ROWS, Row, Schema};
+use super::table::{MomOperation, ROWS, Schema};
 use crate::api::spec;
 use crate::api::spec::assemble::{info, map, ordered};
 use serde_json::json;
@@ -52,7 +52,7 @@ fn document() -> Value {
     ])
 }
 
-fn operation(row: &Row) -> Value {
+fn operation(row: &MomOperation) -> Value {
     let mut operation = Mapping::new();
     operation.insert("tags".into(), ordered(&["mom"]));
     operation.insert("summary".into(), row.summary.into());
@@ -89,7 +89,7 @@ fn operation(row: &Row) -> Value {
 }
 
 /// The parameters in a body, which is optional: the query string may have them.
-fn request_body(row: &Row) -> Value {
+fn request_body(row: &MomOperation) -> Value {
     let content = map([
         ("schema", map([("$ref", format!("#/components/schemas/{}", request_name(row)).into())])),
         ("example", ordered(&example_of(row))),
@@ -107,16 +107,16 @@ fn request_body(row: &Row) -> Value {
     ])
 }
 
-pub(super) fn request_name(row: &Row) -> String {
+pub(super) fn request_name(row: &MomOperation) -> String {
     let (first, rest) = row.name.split_at(1);
     format!("{}{rest}Request", first.to_uppercase())
 }
 
-fn example_of(row: &Row) -> serde_json::Map<String, serde_json::Value> {
+fn example_of(row: &MomOperation) -> serde_json::Map<String, serde_json::Value> {
     row.parameters.iter().map(|p| (p.name.to_owned(), p.example.into())).collect()
 }
 
-fn responses(row: &Row) -> Value {
+fn responses(row: &MomOperation) -> Value {
     let (success, schema) = row.success;
     let mut responses = Mapping::new();
     let mut add = |status: u16, about: &str, schema: Schema, example: serde_json::Value| {

@@ -1,10 +1,10 @@
 //! What each route does.
 
-use super::answers::{Refused, Said};
+use super::answers::{MomAnswer, MomRefusal};
 use super::bindings::{self, declared, exchange_of, topic_of};
 use super::parameters::{self, Given};
 use super::session;
-use super::table::{MomRoute, Row, UserRoute};
+use super::table::{MomOperation, MomRoute, UserRoute};
 use crate::api::context::Here;
 use crate::api::problem;
 use crate::base::limits;
@@ -18,7 +18,7 @@ use poem::{Request, RequestBody};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-type RouteResult = Result<Said, Refused>;
+type RouteResult = Result<MomAnswer, MomRefusal>;
 
 /// Names on a page of the broker
 const PAGE: i32 = 500;
@@ -26,9 +26,9 @@ const PAGE: i32 = 500;
 /// Does what the row says.
 ///
 /// # Errors
-/// [`Refused`], which is an answer too.
+/// [`MomRefusal`], which is an answer too.
 pub async fn answer(
-    row: &'static Row,
+    row: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
     here: &Here,
@@ -43,9 +43,9 @@ pub async fn answer(
     };
     // The caller is known before any of its parameters are looked at.
     let caller = session::caller(request, here).await?;
-    let by = caller.ok_or_else(|| Refused::from(problem::no_credentials()))?;
+    let by = caller.ok_or_else(|| MomRefusal::from(problem::no_credentials()))?;
     let given = parameters::read(row, request, body, here).await?;
-    Call { by: &by, given, broker: &here.app.broker }.run(route).await
+    UserCall { by: &by, given, broker: &here.app.broker }.run(route).await
 }
 
 /// A session that has just begun.
@@ -55,9 +55,9 @@ struct Begun {
 }
 
 impl Begun {
-    fn finish(&self, greeting: &str) -> Said {
+    fn finish(&self, greeting: &str) -> MomAnswer {
         let token = self.token.token.as_str();
-        Said::new(format!("{greeting}, {}.", self.user))
+        MomAnswer::new(format!("{greeting}, {}.", self.user))
             .with("token", token)
             .cookie(session::set_cookie(token))
     }
@@ -74,14 +74,17 @@ async fn register(request: &Request, given: &Given, here: &Here) -> RouteResult 
     match registered {
         Ok(_) => {}
         Err(Refusal::NameTaken { .. }) => {
-            return Err(Refused::new(409, format!("Ya existe un usuario con el nombre {name}.")));
+            return Err(MomRefusal::new(
+                409,
+                format!("Ya existe un usuario con el nombre {name}."),
+            ));
         }
         Err(other) => return Err(other.into()),
     }
     Ok(log_in(given, here).await?.finish("Usuario registrado. Bienvenido").created())
 }
 
-async fn log_in(given: &Given, here: &Here) -> Result<Begun, Refused> {
+async fn log_in(given: &Given, here: &Here) -> Result<Begun, MomRefusal> {
     let terms = SessionTerms { ttl_seconds: limits::SESSION_SECONDS_DEFAULT, bound: false };
     let (name, password) = (given.text("username"), given.text("password"));
     let token =
@@ -102,21 +105,21 @@ async fn log_out(request: &Request, here: &Here) -> RouteResult {
     let said = match session {
         Some(by) => {
             here.app.broker.access.log_out_current(&by).await?;
-            Said::new(format!("Hasta luego, {}.", by.name))
+            MomAnswer::new(format!("Hasta luego, {}.", by.name))
         }
-        None => Said::new("No había una sesión abierta."),
+        None => MomAnswer::new("No había una sesión abierta."),
     };
     Ok(said.cookie(session::set_cookie("")))
 }
 
 /// A request of an authenticated user.
-struct Call<'a> {
+struct UserCall<'a> {
     by: &'a Caller,
     given: Given,
     broker: &'a Arc<Broker>,
 }
 
-impl Call<'_> {
+impl UserCall<'_> {
     async fn run(mut self, route: UserRoute) -> RouteResult {
         match route {
             UserRoute::CreateQueue => self.create_queue().await,
@@ -149,9 +152,9 @@ impl Call<'_> {
         let name = self.queue();
         let put =
             Box::pin(self.broker.objects.put_queue(self.by, name, QueueChange::default())).await;
-        let taken = || Refused::new(400, format!("Ya existe una cola con el nombre {name}."));
+        let taken = || MomRefusal::new(400, format!("Ya existe una cola con el nombre {name}."));
         declared(put, taken)?;
-        Ok(Said::new(format!("La cola {name} está lista.")))
+        Ok(MomAnswer::new(format!("La cola {name} está lista.")))
     }
 
     async fn create_topic(&self) -> RouteResult {
@@ -159,16 +162,16 @@ impl Call<'_> {
         // As in the original, any user may subscribe, and only the owner publishes.
         let (given, open) = (TopicChange::default(), [Right::Subscribe]);
         let put = Box::pin(self.broker.objects.put_open_topic(self.by, name, given, &open)).await;
-        let taken = || Refused::new(403, format!("Ya existe un tópico con el nombre {name}."));
+        let taken = || MomRefusal::new(403, format!("Ya existe un tópico con el nombre {name}."));
         declared(put, taken)?;
-        Ok(Said::new(format!("El tópico {name} está listo.")))
+        Ok(MomAnswer::new(format!("El tópico {name} está listo.")))
     }
 
     /// On these routes, a topic that does not exist is a mistake in a parameter.
-    fn no_topic(&self, refusal: Refusal) -> Refused {
+    fn no_topic(&self, refusal: Refusal) -> MomRefusal {
         match refusal {
             Refusal::TopicNotFound => {
-                Refused::new(400, format!("No existe el tópico {}.", self.topic()))
+                MomRefusal::new(400, format!("No existe el tópico {}.", self.topic()))
             }
             other => other.into(),
         }
@@ -183,7 +186,7 @@ impl Call<'_> {
             .map_err(|refusal| self.no_topic(refusal))?;
         let queue = bindings::own_queue(self.broker, self.by, self.queue()).await?;
         bindings::associate(self.broker, self.by, topic, &queue).await?;
-        Ok(Said::new(format!("La cola {} recibe lo que se publica en {topic}.", queue.name)))
+        Ok(MomAnswer::new(format!("La cola {} recibe lo que se publica en {topic}.", queue.name)))
     }
 
     async fn bind(&self) -> RouteResult {
@@ -191,7 +194,7 @@ impl Call<'_> {
         let topic = bindings::open_exchange(self.broker, self.by, self.exchange()).await?;
         bindings::associate(self.broker, self.by, &topic, &queue).await?;
         let exchange = self.exchange();
-        Ok(Said::new(format!("La cola {} está vinculada a {exchange}.", queue.name)))
+        Ok(MomAnswer::new(format!("La cola {} está vinculada a {exchange}.", queue.name)))
     }
 
     async fn publish(&mut self) -> RouteResult {
@@ -206,7 +209,7 @@ impl Call<'_> {
         sent.map_err(|refusal| match refusal {
             Refusal::TopicNotFound | Refusal::Unroutable => {
                 let exchange = self.exchange();
-                Refused::new(400, format!("Ninguna cola está vinculada a {exchange}."))
+                MomRefusal::new(400, format!("Ninguna cola está vinculada a {exchange}."))
             }
             other => other.into(),
         })?
@@ -224,12 +227,12 @@ impl Call<'_> {
             self.broker.messages.publish(by, topic, vec![message], all, require_route, None);
         let mut published = Box::pin(published).await?;
         let Some(published) = published.pop() else {
-            return Ok(Err(Refused::new(500, "Algo falló en el servidor.")));
+            return Ok(Err(MomRefusal::new(500, "Algo falló en el servidor.")));
         };
         let to = published.matched;
         Ok(match published.result.status {
             SendStatus::Stored { id, .. } => {
-                Ok(Said::new("Mensaje enviado.").with("id", id).with("delivered_to", to))
+                Ok(MomAnswer::new("Mensaje enviado.").with("id", id).with("delivered_to", to))
             }
             SendStatus::Failed(refusal) => return Err(refusal),
             SendStatus::Unknown(_) => {
@@ -285,7 +288,7 @@ impl Call<'_> {
         }
     }
 
-    async fn subscribers(&self, topic: &str) -> Result<Vec<String>, Refused> {
+    async fn subscribers(&self, topic: &str) -> Result<Vec<String>, MomRefusal> {
         let (mut names, mut cursor) = (Vec::new(), None);
         loop {
             let listed = self
@@ -321,13 +324,13 @@ impl Call<'_> {
             Box::pin(self.broker.messages.receive(self.by, source, request, || {})).await;
         let received = received.map_err(|refusal| not_yours("la cola", self.queue(), refusal))?;
         let Some(message) = received.into_iter().next() else {
-            return Ok(Said::new("No hay mensajes en la cola.").with("empty", true));
+            return Ok(MomAnswer::new("No hay mensajes en la cola.").with("empty", true));
         };
         let text = match message.content.body {
             Body::Text(text) => text,
             Body::Binary(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         };
-        let said = Said::new(text).with("id", message.id).with("sender", message.sender);
+        let said = MomAnswer::new(text).with("id", message.id).with("sender", message.sender);
         Ok(said.with("empty", false))
     }
 
@@ -341,7 +344,7 @@ impl Call<'_> {
         let deleted = self.broker.objects.delete_queue(self.by, name, Messages::Discard, None);
         match Box::pin(deleted).await.map_err(refused)? {
             Deleted::Gone | Deleted::Draining => {
-                Ok(Said::new(format!("La cola {name} se eliminó.")))
+                Ok(MomAnswer::new(format!("La cola {name} se eliminó.")))
             }
         }
     }
@@ -350,24 +353,24 @@ impl Call<'_> {
         let name = self.topic();
         let deleted = Box::pin(self.broker.objects.delete_topic(self.by, name, false, None)).await;
         deleted.map_err(|refusal| not_yours("el tópico", name, refusal))?;
-        Ok(Said::new(format!("El tópico {name} se eliminó.")))
+        Ok(MomAnswer::new(format!("El tópico {name} se eliminó.")))
     }
 }
 
 /// These routes answer alike for what does not exist and for what another user owns.
-fn not_yours(what: &str, name: &str, refusal: Refusal) -> Refused {
+fn not_yours(what: &str, name: &str, refusal: Refusal) -> MomRefusal {
     match refusal {
         Refusal::QueueNotFound
         | Refusal::TopicNotFound
         | Refusal::Forbidden { .. }
         | Refusal::NotOwner { .. } => {
-            Refused::new(403, format!("No tiene permiso sobre {what} {name}, o no existe."))
+            MomRefusal::new(403, format!("No tiene permiso sobre {what} {name}, o no existe."))
         }
         other => other.into(),
     }
 }
 
 /// Names one per line, or a sentence when there are none.
-fn listed(none: &str, names: &[String]) -> Said {
-    if names.is_empty() { Said::new(none) } else { Said::new(names.join("\n")) }
+fn listed(none: &str, names: &[String]) -> MomAnswer {
+    if names.is_empty() { MomAnswer::new(none) } else { MomAnswer::new(names.join("\n")) }
 }

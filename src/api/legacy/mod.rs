@@ -15,7 +15,7 @@ mod table;
 
 pub use document::{json, yaml};
 pub use parameters::{read_form, read_json};
-pub use table::{ROWS, Row, row};
+pub use table::{MomOperation, ROWS, row};
 
 pub(super) use answers::speak;
 pub(super) use session::authenticate_cookie;
@@ -30,7 +30,7 @@ use poem::{Endpoint, Request, Response, Route, delete, get, post};
 #[derive(Clone, Copy, Debug)]
 pub struct MomCall {
     /// Its row; absent where the route does not take the method.
-    pub row: Option<&'static Row>,
+    pub row: Option<&'static MomOperation>,
     /// Whether it wants the bare text.
     pub is_plain: bool,
 }
@@ -61,11 +61,11 @@ impl MomCall {
 /// Adds the routes.
 pub(super) fn routes(route: Route) -> Route {
     ROWS.iter().fold(route, |route, row| match row.method {
-        "GET" if row.is_safe() => route.at(row.path, get(Answers(row))),
+        "GET" if row.is_safe() => route.at(row.path, get(MomEndpoint(row))),
         // Else `HEAD` would take a message too, and no client would see it.
-        "GET" => route.at(row.path, get(Answers(row)).head(make(no_head))),
-        "DELETE" => route.at(row.path, delete(Answers(row))),
-        _ => route.at(row.path, post(Answers(row))),
+        "GET" => route.at(row.path, get(MomEndpoint(row)).head(make(no_head))),
+        "DELETE" => route.at(row.path, delete(MomEndpoint(row))),
+        _ => route.at(row.path, post(MomEndpoint(row))),
     })
 }
 
@@ -74,9 +74,9 @@ async fn no_head(_: Request) -> poem::Result<Response> {
 }
 
 /// The endpoint of a row.
-struct Answers(&'static Row);
+struct MomEndpoint(&'static MomOperation);
 
-impl Endpoint for Answers {
+impl Endpoint for MomEndpoint {
     type Output = Response;
 
     async fn call(&self, request: Request) -> poem::Result<Response> {

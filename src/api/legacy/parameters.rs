@@ -1,8 +1,8 @@
 //! Parameters: from the query string, and for `POST` also from a form or JSON body, which keeps
 //! passwords out of URLs.
 
-use super::answers::Refused;
-use super::table::{Parameter, Row};
+use super::answers::MomRefusal;
+use super::table::{MomOperation, Parameter};
 use crate::api::context::Here;
 use crate::base::limits::PARAMETERS_MAX;
 use poem::http::Method;
@@ -35,11 +35,11 @@ impl Given {
 /// # Errors
 /// 400 for one that is missing, given twice with two meanings, or in a body that cannot be read.
 pub async fn read(
-    row: &'static Row,
+    row: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
     here: &Here,
-) -> Result<Given, Refused> {
+) -> Result<Given, MomRefusal> {
     let mut pairs = here.query.clone();
     if request.method() == Method::POST {
         pairs.extend(from_body(row, request, body, here).await?);
@@ -49,29 +49,29 @@ pub async fn read(
         let value = Zeroizing::new(value);
         let Some(known) = row.parameters.iter().find(|known| known.name == name) else { continue };
         if given.get(known.name).is_some_and(|before| *before != value) {
-            return Err(Refused::new(400, format!("El parámetro {name} viene dos veces.")));
+            return Err(MomRefusal::new(400, format!("El parámetro {name} viene dos veces.")));
         }
         given.insert(known.name, value);
     }
     for Parameter { name, .. } in row.parameters {
         if given.get(name).is_none_or(|value| value.is_empty()) {
-            return Err(Refused::new(400, format!("Falta el parámetro {name}.")));
+            return Err(MomRefusal::new(400, format!("Falta el parámetro {name}.")));
         }
     }
     Ok(Given(given))
 }
 
 async fn from_body(
-    row: &'static Row,
+    row: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
     here: &Here,
-) -> Result<Pairs, Refused> {
-    let unreadable = || Refused::new(400, "No se puede leer el cuerpo de la petición.");
+) -> Result<Pairs, MomRefusal> {
+    let unreadable = || MomRefusal::new(400, "No se puede leer el cuerpo de la petición.");
     let content_type = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let essence = content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
     let bytes = body.take().map_err(|_| unreadable())?.into_bytes_limit(here.app.max_body_bytes);
-    let bytes = Box::pin(bytes).await.map_err(|error| Refused::of_error(&error.into()))?;
+    let bytes = Box::pin(bytes).await.map_err(|error| MomRefusal::of_error(&error.into()))?;
     if bytes.is_empty() {
         return Ok(Vec::new());
     }
@@ -80,9 +80,9 @@ async fn from_body(
         return pairs.ok_or_else(unreadable);
     }
     if !essence.eq_ignore_ascii_case("application/json") {
-        return Err(Refused::new(415, "El cuerpo tiene que ser un formulario o JSON."));
+        return Err(MomRefusal::new(415, "El cuerpo tiene que ser un formulario o JSON."));
     }
-    let unfit = || Refused::new(400, "El cuerpo tiene que ser un objeto JSON de textos.");
+    let unfit = || MomRefusal::new(400, "El cuerpo tiene que ser un objeto JSON de textos.");
     here.app.parsers.run(bytes.len(), move || read_json(row, &bytes)).await.ok_or_else(unfit)
 }
 
@@ -97,13 +97,13 @@ pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
 /// The fields of a JSON object that are parameters of a row. Other fields are skipped without being held.
 /// `None`: it is no object, a parameter is no text, or there are more than [`PARAMETERS_MAX`].
 #[must_use]
-pub fn read_json(row: &Row, bytes: &[u8]) -> Option<Pairs> {
+pub fn read_json(row: &MomOperation, bytes: &[u8]) -> Option<Pairs> {
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let pairs = reader.deserialize_map(Fields(row)).ok()?;
     reader.end().ok().map(|()| pairs)
 }
 
-struct Fields<'a>(&'a Row);
+struct Fields<'a>(&'a MomOperation);
 
 impl<'de> Visitor<'de> for Fields<'_> {
     type Value = Pairs;

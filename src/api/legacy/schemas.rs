@@ -95,7 +95,7 @@ fn lists() -> Vec<(String, Json)> {
 /// The bodies of `POST`: nothing in them is needed, the query string may have it.
 fn requests() -> Vec<(String, Json)> {
     let rows = ROWS.iter().filter(|row| row.method == "POST" && !row.parameters.is_empty());
-    let request = |row: &super::Row| {
+    let request = |row: &super::MomOperation| {
         let property = |parameter: &Parameter| {
             let mut property = value(parameter);
             property["description"] = parameter.about.into();

@@ -1,7 +1,7 @@
 //! The caller of a request: by the credentials of all routes, or by the cookie that a login sets. Only
 //! these routes read the cookie.
 
-use super::answers::Refused;
+use super::answers::MomRefusal;
 use crate::api::context::Here;
 use crate::api::problem::Problem;
 use crate::api::{auth, site};
@@ -59,13 +59,13 @@ pub async fn authenticate_cookie(
 /// # Errors
 /// 401 for credentials that are no good, 403 for an API key with scopes: these routes do more
 /// than a key is limited to.
-pub async fn caller(request: &Request, here: &Here) -> Result<Option<Caller>, Refused> {
+pub async fn caller(request: &Request, here: &Here) -> Result<Option<Caller>, MomRefusal> {
     let caller = match auth::identify(request, here).await? {
         Some(caller) => Some(caller),
         None => authenticate_cookie(request, here).await?,
     };
     if caller.as_ref().is_some_and(|caller| caller.scopes().is_some()) {
-        return Err(Refused::new(403, "Una clave limitada no vale para estas rutas."));
+        return Err(MomRefusal::new(403, "Una clave limitada no vale para estas rutas."));
     }
     Ok(caller)
 }

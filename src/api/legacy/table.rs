@@ -2,7 +2,7 @@
 
 /// One route.
 #[derive(Debug)]
-pub struct Row {
+pub struct MomOperation {
     /// Its name, and its operation id.
     pub name: &'static str,
     /// Its method.
@@ -23,7 +23,7 @@ pub struct Row {
     pub about: &'static str,
 }
 
-impl Row {
+impl MomOperation {
     /// Whether it needs a session (or other credentials).
     #[must_use]
     pub fn is_private(&self) -> bool {
@@ -114,8 +114,8 @@ const MESSAGE: Parameter = parameter("message", "The message, as text.", "hello"
 const MISSING: (u16, &str) = (400, "A parameter is missing or unfit.");
 
 /// The routes, in the document's order.
-pub static ROWS: &[Row] = &[
-    Row {
+pub static ROWS: &[MomOperation] = &[
+    MomOperation {
         name: "registerUser",
         method: "POST",
         path: "/registerUser",
@@ -126,7 +126,7 @@ pub static ROWS: &[Row] = &[
         summary: "Register and log in",
         about: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
-    Row {
+    MomOperation {
         name: "loginUser",
         method: "POST",
         path: "/loginUser",
@@ -137,7 +137,7 @@ pub static ROWS: &[Row] = &[
         summary: "Log in",
         about: "Answers a session token, which is also set as the cookie `__Host-tertulia_session`.",
     },
-    Row {
+    MomOperation {
         name: "logoutUser",
         method: "POST",
         path: "/logoutUser",
@@ -148,7 +148,7 @@ pub static ROWS: &[Row] = &[
         summary: "Log out",
         about: "Ends the session that the request carries. Without one it succeeds too.",
     },
-    Row {
+    MomOperation {
         name: "createQueue",
         method: "POST",
         path: "/createQueue",
@@ -159,7 +159,7 @@ pub static ROWS: &[Row] = &[
         summary: "Create a queue",
         about: "",
     },
-    Row {
+    MomOperation {
         name: "createTopic",
         method: "POST",
         path: "/createTopic",
@@ -170,7 +170,7 @@ pub static ROWS: &[Row] = &[
         summary: "Create a topic",
         about: "",
     },
-    Row {
+    MomOperation {
         name: "subscribeToTopic",
         method: "POST",
         path: "/subscribeToTopic",
@@ -185,7 +185,7 @@ pub static ROWS: &[Row] = &[
         summary: "Let a queue receive what is published on a topic",
         about: "In `/v1` terms: a subscription named like the queue, with `deliver_to`.",
     },
-    Row {
+    MomOperation {
         name: "vinculateQueue",
         method: "POST",
         path: "/vinculateQueue",
@@ -202,7 +202,7 @@ pub static ROWS: &[Row] = &[
             `exchange.e`, on which everyone may publish and subscribe until its owner says \
             otherwise.",
     },
-    Row {
+    MomOperation {
         name: "publishMessage",
         method: "POST",
         path: "/publishMessage",
@@ -217,7 +217,7 @@ pub static ROWS: &[Row] = &[
         about: "Answered once a majority of replicas has it on disk. `delivered_to` counts the \
             subscriptions that want it.",
     },
-    Row {
+    MomOperation {
         name: "sendMessage",
         method: "POST",
         path: "/sendMessage",
@@ -232,7 +232,7 @@ pub static ROWS: &[Row] = &[
         about: "Answered once a majority of replicas has it on disk: every bound queue gets it, \
             or none.",
     },
-    Row {
+    MomOperation {
         name: "getQueues",
         method: "GET",
         path: "/getQueues",
@@ -243,7 +243,7 @@ pub static ROWS: &[Row] = &[
         summary: "List your queues",
         about: "",
     },
-    Row {
+    MomOperation {
         name: "getTopics",
         method: "GET",
         path: "/getTopics",
@@ -254,7 +254,7 @@ pub static ROWS: &[Row] = &[
         summary: "List your topics",
         about: "",
     },
-    Row {
+    MomOperation {
         name: "consumeMessage",
         method: "GET",
         path: "/consumeMessage",
@@ -266,7 +266,7 @@ pub static ROWS: &[Row] = &[
         about: "It is acknowledged at once: an answer that gets lost loses the message. Use \
             `/v1` where that matters.",
     },
-    Row {
+    MomOperation {
         name: "deleteQueue",
         method: "DELETE",
         path: "/deleteQueue",
@@ -277,7 +277,7 @@ pub static ROWS: &[Row] = &[
         summary: "Delete a queue with its messages",
         about: "Its association goes with it.",
     },
-    Row {
+    MomOperation {
         name: "deleteTopic",
         method: "DELETE",
         path: "/deleteTopic",
@@ -292,7 +292,7 @@ pub static ROWS: &[Row] = &[
 
 /// The row of a request.
 #[must_use]
-pub fn row(method: &str, path: &str) -> Option<&'static Row> {
+pub fn row(method: &str, path: &str) -> Option<&'static MomOperation> {
     let method = if method == "HEAD" { "GET" } else { method };
     ROWS.iter().find(|row| row.path == path && row.method == method)
 }

@@ -12,7 +12,7 @@ use crate::base::limits;
 use crate::base::memory::charged;
 use crate::base::seams::long_work;
 use crate::broker::messages::consumers::ConsumerTerms;
-use crate::broker::{Consumer, End, Farewell, SourceName, Window};
+use crate::broker::{Consumer, End, Farewell, FlowControl, SourceName};
 use bytes::Bytes;
 use futures_util::Stream;
 use poem::Body;
@@ -73,16 +73,16 @@ async fn open(
     let terms = ConsumerTerms {
         source,
         lease_seconds: lease_seconds.0.as_ref().map(|seconds| seconds.get()),
-        window: Window::Unsettled(usize::try_from(max).unwrap_or(1)),
+        window: FlowControl::Unsettled(usize::try_from(max).unwrap_or(1)),
     };
     let broker = &auth.app.broker;
     let consumer = broker.messages.consume(auth.caller.clone(), terms).await?;
     let place = auth.app.places.take(auth.caller.user, "event_stream")?;
-    let feed = Feed { consumer, at: At::Beginning, _place: place };
+    let feed = EventFeed { consumer, at: At::Beginning, _place: place };
     Ok(EventStream(Body::from_bytes_stream(events(feed))))
 }
 
-struct Feed {
+struct EventFeed {
     consumer: Consumer,
     at: At,
     _place: PushSlot,
@@ -96,7 +96,7 @@ enum At {
 }
 
 /// The stream's text, piece by piece. Dropped with the connection, its messages count as failed.
-fn events(feed: Feed) -> impl Stream<Item = io::Result<Bytes>> + Send {
+fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::unfold(feed, |mut feed| async move {
         let mut memory = None;
         let text = match feed.at {

@@ -8,7 +8,7 @@ use crate::api::dto::objects::objects;
 use crate::api::dto::present;
 use crate::api::dto::scalars::Secret;
 use crate::api::dto::settlements::{REASON, ReleaseOutcome};
-use crate::api::dto::validate::{Bound, Faults, Rule, Validate, bound};
+use crate::api::dto::validate::{Bound, Constraint, Faults, Validate, bound};
 use crate::api::params::IdempotencyKey;
 use crate::api::problem::Problem;
 use crate::base::limits;
@@ -139,11 +139,13 @@ macro_rules! frame {
     };
 }
 
-const RECEIPT: Bound = bound("receipt", Rule::Text(1, limits::RECEIPT_CHARS_MAX));
-const CREDIT: Bound = bound("credit", Rule::Number(1, limits::CREDIT_MAX as i64));
-const LEASE: Bound = bound("lease_seconds", Rule::Number(1, limits::LEASE_SECONDS_MAX as i64));
+const RECEIPT: Bound = bound("receipt", Constraint::Text(1, limits::RECEIPT_CHARS_MAX));
+const CREDIT: Bound = bound("credit", Constraint::Number(1, limits::CREDIT_MAX as i64));
+const LEASE: Bound =
+    bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64));
 
-const DELAY: Bound = bound("delay_seconds", Rule::Number(0, limits::DELAY_SECONDS_MAX as i64));
+const DELAY: Bound =
+    bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64));
 
 fn queue(faults: &mut Faults, name: &str) {
     if let Err(error) = QueueName::parse(name) {
@@ -297,32 +299,37 @@ struct AnswerFrame<'a, T> {
 }
 
 /// What an operation answers: a status and its body's JSON type.
-pub(super) enum Outcome {
+pub(super) enum FrameResult {
     Done,
     Sent(crate::api::dto::messages::SendResponse),
     Published(crate::api::dto::publish::PublishResponse),
-    Consumer(Named),
+    Consumer(ConsumerName),
     Lease(crate::api::dto::settlements::LeaseView),
 }
 
 /// The answer to `subscribe`.
 #[derive(Serialize)]
-pub(super) struct Named {
+pub(super) struct ConsumerName {
     pub(super) consumer: String,
 }
 
 /// The text of an answer.
-pub(super) fn answer(reference: Option<&Reference>, outcome: &Result<Outcome, Problem>) -> String {
+pub(super) fn answer(
+    reference: Option<&Reference>,
+    outcome: &Result<FrameResult, Problem>,
+) -> String {
     match outcome {
-        Ok(Outcome::Done) => write(&AnswerFrame::<()> { reference, status: 204, body: None }),
-        Ok(Outcome::Sent(body)) => write(&AnswerFrame { reference, status: 201, body: Some(body) }),
-        Ok(Outcome::Published(body)) => {
+        Ok(FrameResult::Done) => write(&AnswerFrame::<()> { reference, status: 204, body: None }),
+        Ok(FrameResult::Sent(body)) => {
             write(&AnswerFrame { reference, status: 201, body: Some(body) })
         }
-        Ok(Outcome::Consumer(body)) => {
+        Ok(FrameResult::Published(body)) => {
+            write(&AnswerFrame { reference, status: 201, body: Some(body) })
+        }
+        Ok(FrameResult::Consumer(body)) => {
             write(&AnswerFrame { reference, status: 200, body: Some(body) })
         }
-        Ok(Outcome::Lease(body)) => {
+        Ok(FrameResult::Lease(body)) => {
             write(&AnswerFrame { reference, status: 200, body: Some(body) })
         }
         Err(problem) => {
@@ -349,12 +356,12 @@ pub(super) fn message(consumer: &str, message: &ReceivedMessage) -> String {
 /// A consumer that ended by itself.
 pub(super) fn ended(consumer: &str, problem: &Problem) -> String {
     #[derive(Serialize)]
-    struct Ended<'a> {
+    struct EndedFrame<'a> {
         event: &'static str,
         consumer: &'a str,
         problem: &'a Problem,
     }
-    write(&Ended { event: "ended", consumer, problem })
+    write(&EndedFrame { event: "ended", consumer, problem })
 }
 
 /// The node stops.
@@ -382,7 +389,7 @@ mod tests {
     /// The answer to a frame that is in order but for its `ref`.
     fn answer_to(reference: &str) -> String {
         let (reference, op) = read(&format!(r#"{{"op":"hello","token":"t","ref":{reference}}}"#));
-        answer(reference.as_ref(), &op.map(|_| Outcome::Done))
+        answer(reference.as_ref(), &op.map(|_| FrameResult::Done))
     }
 
     #[test]

@@ -10,14 +10,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub(super) struct Groups(BTreeMap<String, CancellationToken>);
 
 /// A send's place behind others.
-pub(super) struct Turn {
+pub(super) struct GroupTurn {
     before: Vec<CancellationToken>,
     own: DropGuard,
 }
 
 impl Groups {
     /// Lines an operation up. Called in the order of the frames.
-    pub(super) fn turn(&mut self, op: &Op) -> Turn {
+    pub(super) fn turn(&mut self, op: &Op) -> GroupTurn {
         let messages = match op {
             Op::Send(it) => it.messages.as_slice(),
             Op::Publish(it) => it.messages.as_slice(),
@@ -28,11 +28,11 @@ impl Groups {
             messages.iter().filter_map(|it| it.group.as_ref()).collect();
         let ended = CancellationToken::new();
         let join = |group: &String| self.0.insert(group.clone(), ended.clone());
-        Turn { before: groups.into_iter().filter_map(join).collect(), own: ended.drop_guard() }
+        GroupTurn { before: groups.into_iter().filter_map(join).collect(), own: ended.drop_guard() }
     }
 }
 
-impl Turn {
+impl GroupTurn {
     /// Waits for the earlier sends with a group in common: each ends, as each of its steps has a deadline.
     /// The next send's turn comes when the guard is dropped.
     pub(super) async fn come(self) -> DropGuard {

@@ -1,7 +1,7 @@
 //! The operations of a WebSocket that ask the broker's replicas: the same calls as the routes, and
 //! the same answers and problems.
 
-use super::frames::{self, Op, Outcome};
+use super::frames::{self, FrameResult, Op};
 use crate::api::dto::settlements::{LeaseView, release};
 use crate::api::problem::Problem;
 use crate::api::resources::messages::judge_batch;
@@ -27,7 +27,11 @@ fn about_frame(refusal: Refusal) -> Problem {
 }
 
 /// Does what the REST routes do.
-pub(super) async fn perform(broker: &Arc<Broker>, by: &Caller, op: Op) -> Result<Outcome, Problem> {
+pub(super) async fn perform(
+    broker: &Arc<Broker>,
+    by: &Caller,
+    op: Op,
+) -> Result<FrameResult, Problem> {
     broker.access.revalidate(by).await?;
     let settle = async |settlement: Settlement| {
         let source = broker.messages.source_of_receipt(&settlement.receipt).await?;
@@ -38,26 +42,26 @@ pub(super) async fn perform(broker: &Arc<Broker>, by: &Caller, op: Op) -> Result
             let messages = it.messages.into_iter().map(Into::into).collect();
             let key = it.idempotency_key.as_deref();
             let sent = broker.messages.send(by, &it.queue, messages, Durability::Quorum, key).await;
-            judge_batch(sent.map_err(about_frame)?).map(Outcome::Sent)
+            judge_batch(sent.map_err(about_frame)?).map(FrameResult::Sent)
         }
         Op::Publish(it) => {
             let messages = it.messages.into_iter().map(Into::into).collect();
             let (durability, key) = (Durability::Quorum, it.idempotency_key.as_deref());
             let publish = broker.messages.publish(by, &it.topic, messages, durability, false, key);
-            judge_published(publish.await.map_err(about_frame)?).map(Outcome::Published)
+            judge_published(publish.await.map_err(about_frame)?).map(FrameResult::Published)
         }
         Op::Ack(it) => {
-            settle(Settlement::new(it.receipt, Action::Ack)).await.map(|_| Outcome::Done)
+            settle(Settlement::new(it.receipt, Action::Ack)).await.map(|_| FrameResult::Done)
         }
         Op::Release(it) => {
             let release = release(it.receipt, it.outcome, it.delay_seconds, it.reason);
-            settle(release).await.map(|_| Outcome::Done)
+            settle(release).await.map(|_| FrameResult::Done)
         }
         Op::Extend(it) => {
             let action = Action::Extend { lease_seconds: it.lease_seconds };
             let settlement = Settlement::new(it.receipt.clone(), action);
             let lease = settle(settlement).await?.ok_or_else(frames::internal)?;
-            Ok(Outcome::Lease(LeaseView::new(it.receipt, &lease)))
+            Ok(FrameResult::Lease(LeaseView::new(it.receipt, &lease)))
         }
         _ => Err(frames::internal()),
     }

@@ -1,7 +1,7 @@
 //! The permanent connection: a WebSocket with the subprotocol `tertulia.v1`.
 
 use super::PushSlot;
-use super::frames::{self, Named, Op, Outcome, Reference};
+use super::frames::{self, ConsumerName, FrameResult, Op, Reference};
 use super::groups::Groups;
 use super::handshake::{PROTOCOL, check, not_a_websocket};
 use super::metered::{self, Incoming, Metered};
@@ -15,7 +15,7 @@ use crate::base::seams::long_work;
 use crate::broker::Caller;
 use crate::broker::messages::consumers::{ConsumerTerms, Handle};
 use crate::broker::refusal::Refusal;
-use crate::broker::{Consumer, End, Farewell, ReceivedMessage, Window};
+use crate::broker::{Consumer, End, Farewell, FlowControl, ReceivedMessage};
 use crate::httpd::in_flight::{InFlight, TooManyRequests, Working};
 use crate::httpd::upgraded::Upgrades;
 use futures_util::future::{BoxFuture, join_all};
@@ -40,12 +40,12 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
     // Each operation checks by itself whether the scopes of an API key allow it.
     let caller = identify(&request, &here).await?;
     let client = match caller {
-        Some(caller) => Client::Known(Admitted::of(caller, &here)?),
+        Some(caller) => NewClient::Known(AdmittedCaller::of(caller, &here)?),
         None => {
             let account = here.app.broker.memory.of_stranger(here.address);
             let held =
                 metered::reserve(&account).map_err(|full| Problem::from(Refusal::from(full)))?;
-            Client::Stranger(account, held)
+            NewClient::Stranger(account, held)
         }
     };
     let (Some(upgrades), Some(slot)) = (request.data::<Upgrades>(), request.data::<InFlight>())
@@ -65,14 +65,14 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
 }
 
 /// A caller, with the place and the memory for its connection.
-struct Admitted {
+struct AdmittedCaller {
     caller: Caller,
     place: PushSlot,
     account: Account,
     held: Reservation,
 }
 
-impl Admitted {
+impl AdmittedCaller {
     fn of(caller: Caller, here: &Here) -> Result<Self, Problem> {
         let place = here.app.places.take(caller.user, "websocket")?;
         let account = here.app.broker.memory.of_user(caller.user, here.address);
@@ -82,8 +82,8 @@ impl Admitted {
 }
 
 /// The client of a new connection.
-enum Client {
-    Known(Admitted),
+enum NewClient {
+    Known(AdmittedCaller),
     /// It has to show its credentials in its first frame.
     Stranger(Account, Reservation),
 }
@@ -96,11 +96,11 @@ struct Opening {
 }
 
 impl Opening {
-    async fn serve(self, client: Client, tasks: Upgrades) {
+    async fn serve(self, client: NewClient, tasks: Upgrades) {
         let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIME, self.upgrade).await else { return };
-        let (Admitted { caller, place, account, held }, stream) = match client {
-            Client::Known(admitted) => (admitted, stream),
-            Client::Stranger(account, held) => {
+        let (AdmittedCaller { caller, place, account, held }, stream) = match client {
+            NewClient::Known(admitted) => (admitted, stream),
+            NewClient::Stranger(account, held) => {
                 let mut socket = Metered::new(stream, account, held).anonymous().await;
                 match hello(&mut socket, &self.here).await {
                     Ok(admitted) => (admitted, socket.into_inner().into_inner()),
@@ -110,7 +110,7 @@ impl Opening {
         };
         let stream = Metered::new(stream, account, held);
         let socket = stream.authenticated(self.here.app.max_body_bytes).await;
-        let connection = Connection {
+        let connection = WebSocketSession {
             here: self.here,
             tasks,
             slot: self.slot,
@@ -133,7 +133,7 @@ type Socket = WebSocketStream<Metered<Upgraded>>;
 
 /// Why a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leaving {
+enum CloseReason {
     /// The client closed it; with 1000, as it should.
     Closed {
         well: bool,
@@ -149,22 +149,24 @@ enum Leaving {
 }
 
 /// The first frame of a client without credentials.
-async fn hello(socket: &mut Socket, here: &Here) -> Result<Admitted, Leaving> {
+async fn hello(socket: &mut Socket, here: &Here) -> Result<AdmittedCaller, CloseReason> {
     let broker = &here.app.broker;
     let first = async {
         loop {
             match metered::next(socket).await.map(|read| read.map(|(message, _)| message)) {
                 Some(Ok(Message::Text(text))) => return Ok(text),
                 Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
-                Some(Ok(Message::Close(_))) | None => return Err(Leaving::Closed { well: false }),
-                Some(Ok(_)) => return Err(Leaving::NotText),
+                Some(Ok(Message::Close(_))) | None => {
+                    return Err(CloseReason::Closed { well: false });
+                }
+                Some(Ok(_)) => return Err(CloseReason::NotText),
                 Some(Err(error)) => return Err(why(&error)),
             }
         }
     };
     let text = tokio::select! {
-        text = timeout(limits::HELLO_TIME, first) => text.map_err(|_| Leaving::Unauthenticated)??,
-        () = broker.messages.stopping() => return Err(Leaving::Stopping),
+        text = timeout(limits::HELLO_TIME, first) => text.map_err(|_| CloseReason::Unauthenticated)??,
+        () = broker.messages.stopping() => return Err(CloseReason::Stopping),
     };
     let (reference, op) = frames::read(&text);
     let caller = match op {
@@ -176,12 +178,12 @@ async fn hello(socket: &mut Socket, here: &Here) -> Result<Admitted, Leaving> {
         Ok(_) => Err(crate::api::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
-    let leaving = if caller.is_ok() { Leaving::Full } else { Leaving::Unauthenticated };
-    let admitted = caller.and_then(|caller| Admitted::of(caller, here));
-    let outcome = admitted.as_ref().map(|_| Outcome::Done).map_err(|p| signed(p.clone(), here));
+    let leaving = if caller.is_ok() { CloseReason::Full } else { CloseReason::Unauthenticated };
+    let admitted = caller.and_then(|caller| AdmittedCaller::of(caller, here));
+    let outcome = admitted.as_ref().map(|_| FrameResult::Done).map_err(|p| signed(p.clone(), here));
     let answer = frames::answer(reference.as_ref(), &outcome);
     let sent = timeout(limits::HELLO_TIME, socket.send(Message::text(answer))).await;
-    sent.map_err(|_| Leaving::Silent)?.map_err(|_| Leaving::Broken)?;
+    sent.map_err(|_| CloseReason::Silent)?.map_err(|_| CloseReason::Broken)?;
     admitted.map_err(|_| leaving)
 }
 
@@ -192,14 +194,14 @@ fn signed(mut problem: Problem, here: &Here) -> Problem {
 }
 
 /// What an error of the socket means.
-fn why(error: &tungstenite::Error) -> Leaving {
+fn why(error: &tungstenite::Error) -> CloseReason {
     match error {
-        tungstenite::Error::Capacity(_) => Leaving::TooLarge,
-        tungstenite::Error::Utf8(_) => Leaving::NotText,
+        tungstenite::Error::Capacity(_) => CloseReason::TooLarge,
+        tungstenite::Error::Utf8(_) => CloseReason::NotText,
         tungstenite::Error::Io(e) if e.get_ref().is_some_and(|e| e.is::<MemoryFull>()) => {
-            Leaving::Full
+            CloseReason::Full
         }
-        _ => Leaving::Broken,
+        _ => CloseReason::Broken,
     }
 }
 
@@ -207,19 +209,19 @@ fn why(error: &tungstenite::Error) -> Leaving {
 const CLOSE_TIME: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Tells the client why the connection ends, and waits a little for it to close its end.
-async fn close(socket: &mut Socket, leaving: Leaving) {
+async fn close(socket: &mut Socket, leaving: CloseReason) {
     let words = match leaving {
         // A closed or broken connection takes no reason.
-        Leaving::Closed { .. } | Leaving::Broken => None,
-        Leaving::Silent => Some((1008, "silent for too long")),
-        Leaving::Stopping => Some((1001, "the node stops")),
-        Leaving::Unauthenticated => Some((4401, "no valid credentials")),
-        Leaving::TooLarge => Some((1009, "the frame is too large")),
-        Leaving::NotText => Some((1003, "frames are JSON texts")),
-        Leaving::Full => Some((1013, "you have your share of this node")),
+        CloseReason::Closed { .. } | CloseReason::Broken => None,
+        CloseReason::Silent => Some((1008, "silent for too long")),
+        CloseReason::Stopping => Some((1001, "the node stops")),
+        CloseReason::Unauthenticated => Some((4401, "no valid credentials")),
+        CloseReason::TooLarge => Some((1009, "the frame is too large")),
+        CloseReason::NotText => Some((1003, "frames are JSON texts")),
+        CloseReason::Full => Some((1013, "you have your share of this node")),
     };
     let last_words = async {
-        if leaving == Leaving::Stopping {
+        if leaving == CloseReason::Stopping {
             let _ = socket.send(Message::text(frames::CLOSING)).await;
         }
         if let Some((code, reason)) = words {
@@ -235,7 +237,7 @@ async fn close(socket: &mut Socket, leaving: Leaving) {
 type Pulled = (u32, Consumer, Result<ReceivedMessage, End>);
 
 /// An open connection.
-struct Connection {
+struct WebSocketSession {
     here: Here,
     tasks: Upgrades,
     slot: InFlight,
@@ -262,14 +264,14 @@ fn pull(name: u32, mut consumer: Consumer) -> BoxFuture<'static, Pulled> {
     })
 }
 
-impl Connection {
+impl WebSocketSession {
     async fn run(mut self) {
         let leaving = match self.talk().await {
             Ok(never) => match never {},
             Err(leaving) => leaving,
         };
         let farewell = match leaving {
-            Leaving::Closed { well: true } => Farewell::HandedBack,
+            CloseReason::Closed { well: true } => Farewell::HandedBack,
             _ => Farewell::Failed,
         };
         // Consumers that wait for a message are reached by their handles.
@@ -293,7 +295,7 @@ impl Connection {
     }
 
     /// Reads, pushes and answers until it ends.
-    async fn talk(&mut self) -> Result<std::convert::Infallible, Leaving> {
+    async fn talk(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let broker = self.here.app.broker.clone();
         let mut ticks = tokio::time::interval(limits::CONSUMER_PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -301,7 +303,7 @@ impl Connection {
         loop {
             let has_room = self.operations.len() < limits::CONNECTION_OPERATIONS_MAX;
             tokio::select! {
-                () = broker.messages.stopping() => return Err(Leaving::Stopping),
+                () = broker.messages.stopping() => return Err(CloseReason::Stopping),
                 _ = ticks.tick() => {
                     self.tidy()?;
                     if pinged.elapsed() >= limits::PING_PERIOD {
@@ -317,22 +319,22 @@ impl Connection {
     }
 
     /// Checks the credentials and the client's silence, and forgets consumers that are done.
-    fn tidy(&mut self) -> Result<(), Leaving> {
+    fn tidy(&mut self) -> Result<(), CloseReason> {
         if !self.here.app.broker.access.is_current(&self.caller) {
-            return Err(Leaving::Unauthenticated);
+            return Err(CloseReason::Unauthenticated);
         }
         if self.heard.elapsed() >= limits::SILENCE_TIME {
-            return Err(Leaving::Silent);
+            return Err(CloseReason::Silent);
         }
         self.retired.retain(|consumer| consumer.handle().unsettled() > 0);
         Ok(())
     }
 
     /// Writes one message: while the client takes none, none is made.
-    async fn write(&mut self, message: Message) -> Result<(), Leaving> {
+    async fn write(&mut self, message: Message) -> Result<(), CloseReason> {
         let began = Instant::now();
         let sent = timeout(limits::BODY_TIME, metered::write(&mut self.socket, message)).await;
-        sent.map_err(|_| Leaving::Silent)?.map_err(|_| Leaving::Broken)?;
+        sent.map_err(|_| CloseReason::Silent)?.map_err(|_| CloseReason::Broken)?;
         // A client that took a long message was there, though nothing was read from it meanwhile.
         if began.elapsed() >= limits::CONSUMER_PERIOD {
             self.heard = Instant::now();
@@ -340,7 +342,7 @@ impl Connection {
         Ok(())
     }
 
-    async fn pushed(&mut self, (name, consumer, pulled): Pulled) -> Result<(), Leaving> {
+    async fn pushed(&mut self, (name, consumer, pulled): Pulled) -> Result<(), CloseReason> {
         let mut memory = None;
         let text = match pulled {
             Ok(mut message) => {
@@ -354,9 +356,11 @@ impl Connection {
                 self.consumers.remove(&name);
                 self.retired.push(consumer);
                 match end {
-                    End::Stopping => return Err(Leaving::Stopping),
+                    End::Stopping => return Err(CloseReason::Stopping),
                     End::Cancelled => return Ok(()),
-                    End::Refused(Refusal::Unauthenticated) => return Err(Leaving::Unauthenticated),
+                    End::Refused(Refusal::Unauthenticated) => {
+                        return Err(CloseReason::Unauthenticated);
+                    }
                     End::Refused(refusal) => {
                         frames::ended(&format!("c{name}"), &signed(refusal.into(), &self.here))
                     }
@@ -368,8 +372,8 @@ impl Connection {
         written
     }
 
-    async fn hear(&mut self, read: Incoming) -> Result<(), Leaving> {
-        let read = read.ok_or(Leaving::Closed { well: false })?;
+    async fn hear(&mut self, read: Incoming) -> Result<(), CloseReason> {
+        let read = read.ok_or(CloseReason::Closed { well: false })?;
         let (message, held) = read.map_err(|error| why(&error))?;
         // Pings must not let an unfinished message hold its memory for ever.
         if !self.socket.get_ref().is_mid_message() {
@@ -378,20 +382,20 @@ impl Connection {
         match message {
             Message::Close(frame) => {
                 let well = frame.is_some_and(|frame| u16::from(frame.code) == 1000);
-                Err(Leaving::Closed { well })
+                Err(CloseReason::Closed { well })
             }
             Message::Text(text) => {
                 if !self.here.app.broker.access.is_current(&self.caller) {
-                    return Err(Leaving::Unauthenticated);
+                    return Err(CloseReason::Unauthenticated);
                 }
                 self.operate(text, held).await
             }
             Message::Ping(_) | Message::Pong(_) => Ok(()),
-            _ => Err(Leaving::NotText),
+            _ => Err(CloseReason::NotText),
         }
     }
 
-    async fn operate(&mut self, text: Utf8Bytes, held: Reservation) -> Result<(), Leaving> {
+    async fn operate(&mut self, text: Utf8Bytes, held: Reservation) -> Result<(), CloseReason> {
         let parsers = &self.here.app.parsers;
         let (reference, op) = parsers.run(text.len(), move || frames::read(&text)).await;
         let counted = self.here.app.broker.access.count_request(&self.caller);
@@ -400,7 +404,7 @@ impl Connection {
             Ok(Op::Credit(more)) => self.credit(&more.consumer, more.credit),
             Ok(Op::Unsubscribe(it)) => self.consumer(&it.consumer).map(|handle| {
                 handle.cancel();
-                Outcome::Done
+                FrameResult::Done
             }),
             Ok(Op::Hello(_)) => {
                 Err(Problem::invalid("op", "this connection is authenticated", "repeated"))
@@ -445,7 +449,7 @@ impl Connection {
         }));
     }
 
-    async fn subscribe(&mut self, wanted: frames::Subscribe) -> Result<Outcome, Problem> {
+    async fn subscribe(&mut self, wanted: frames::Subscribe) -> Result<FrameResult, Problem> {
         let limit = limits::CONSUMERS_PER_CONNECTION_MAX;
         if self.pulls.len() + self.retired.len() >= limit {
             return Err(Refusal::Quota { what: "consumers of one connection", limit }.into());
@@ -454,14 +458,14 @@ impl Connection {
         let terms = ConsumerTerms {
             source,
             lease_seconds: wanted.lease_seconds,
-            window: Window::Credit(usize::try_from(wanted.credit).unwrap_or(0)),
+            window: FlowControl::Credit(usize::try_from(wanted.credit).unwrap_or(0)),
         };
         let consumer = self.here.app.broker.messages.consume(self.caller.clone(), terms).await?;
         self.last_consumer += 1;
         let name = self.last_consumer;
         self.consumers.insert(name, consumer.handle());
         self.pulls.push(pull(name, consumer));
-        Ok(Outcome::Consumer(Named { consumer: format!("c{name}") }))
+        Ok(FrameResult::Consumer(ConsumerName { consumer: format!("c{name}") }))
     }
 
     fn consumer(&self, name: &str) -> Result<&Handle, Problem> {
@@ -470,8 +474,8 @@ impl Connection {
         found.ok_or_else(frames::no_consumer)
     }
 
-    fn credit(&self, consumer: &str, credit: i32) -> Result<Outcome, Problem> {
+    fn credit(&self, consumer: &str, credit: i32) -> Result<FrameResult, Problem> {
         self.consumer(consumer)?.add_credit(usize::try_from(credit).unwrap_or(0))?;
-        Ok(Outcome::Done)
+        Ok(FrameResult::Done)
     }
 }

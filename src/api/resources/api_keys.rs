@@ -1,7 +1,7 @@
 //! API keys: make, list, delete.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
 use crate::api::dto::scalars::Secret;
 use crate::api::params::{ApiKeySegment, Cursor, Limit, Path, Query};
@@ -19,7 +19,7 @@ impl ApiKeys {
     async fn create(
         &self,
         auth: Auth,
-        body: Body<ApiKeyRequest>,
+        body: JsonBody<ApiKeyRequest>,
     ) -> Result<JsonResponse<ApiKeyCreated>, Problem> {
         let ApiKeyRequest { name, expires_at, scopes } = body.0;
         let expires_ms = expires_at.map(|time| time.0);

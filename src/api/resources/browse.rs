@@ -1,7 +1,7 @@
 //! Messages by hand: look at one, delete it, redrive. What shares its path with sends is there.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, RedriveRequest, RedriveResult, RescheduleRequest,
     RescheduleResult,
@@ -69,7 +69,7 @@ impl Browsing {
         queue: Path<QueueSegment>,
         /// The message's id: paste yours.
         message_id: Path<MessageSegment>,
-        body: Body<RescheduleRequest>,
+        body: JsonBody<RescheduleRequest>,
     ) -> Result<JsonResponse<RescheduleResult>, Problem> {
         let messages = &auth.app.broker.messages;
         let moving = messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into());
@@ -84,7 +84,7 @@ impl Browsing {
         auth: Auth,
         /// The queue's name.
         queue: Path<QueueSegment>,
-        body: Body<RedriveRequest>,
+        body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let redriving = Box::pin(broker.messages.redrive(&auth.caller, source, body.0.into()));

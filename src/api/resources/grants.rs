@@ -1,7 +1,7 @@
 //! Grants: who else may do what with a queue.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::grants::{GrantPage, GrantRequest, GrantView};
 use crate::api::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
 use crate::api::problem::Problem;
@@ -9,10 +9,10 @@ use crate::protocol::record::Right;
 use poem_openapi::OpenApi;
 
 /// The handlers of `/queues/{queue}/grants`.
-pub struct Grants;
+pub struct QueueGrantRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Grants {
+impl QueueGrantRoutes {
     /// List a queue's grants
     #[oai(path = "/queues/:queue/grants", method = "get", operation_id = "list_queue_grants")]
     async fn list(
@@ -44,7 +44,7 @@ impl Grants {
         queue: Path<QueueSegment>,
         /// The user's name, or `*` for every user.
         username: Path<GranteeSegment>,
-        body: Body<GrantRequest>,
+        body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let rights = body.0.rights.into_iter().map(Right::from);
         let (broker, by) = (&auth.app.broker, &auth.caller);

@@ -2,7 +2,7 @@
 
 use super::browse::page_of;
 use crate::api::auth::Auth;
-use crate::api::body::{Body, JsonResponse};
+use crate::api::body::{JsonBody, JsonResponse};
 use crate::api::dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
 use crate::api::dto::messages::{
     Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
@@ -18,10 +18,10 @@ use poem_openapi::OpenApi;
 use std::time::Duration;
 
 /// The handlers of `/queues/{queue}/messages` and `/queues/{queue}/leases`.
-pub struct Messages;
+pub struct MessageRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Messages {
+impl MessageRoutes {
     /// Send messages
     #[oai(path = "/queues/:queue/messages", method = "post", operation_id = "send_messages")]
     async fn send(
@@ -35,7 +35,7 @@ impl Messages {
         /// each message is stored once. 1 to 128 visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
-        body: Body<SendRequest>,
+        body: JsonBody<SendRequest>,
     ) -> Result<JsonResponse<SendResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = traced(body.0.messages, auth.traceparent.as_ref());
@@ -94,7 +94,7 @@ impl Messages {
         /// leased under it. 1 to 128 visible ASCII characters; not with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
-        body: Body<ReceiveRequest>,
+        body: JsonBody<ReceiveRequest>,
     ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
         receive_from(&auth, Source::Queue(&queue.0.0), body.0, key.0).await
     }

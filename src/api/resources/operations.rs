@@ -1,7 +1,7 @@
 //! The node's state, for those who run it.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Exposition, JsonResponse};
+use crate::api::body::{Exposition, JsonBody, JsonResponse};
 use crate::api::context::Here;
 use crate::api::dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
 use crate::api::dto::operations::{ClusterView, Liveness, Readiness, WorkerPage, WorkerView};
@@ -9,10 +9,10 @@ use crate::api::problem::Problem;
 use poem_openapi::OpenApi;
 
 /// The handlers at the root.
-pub struct Operations;
+pub struct OperationRoutes;
 
 #[OpenApi]
-impl Operations {
+impl OperationRoutes {
     /// The cluster's nodes, and what is wrong with them
     #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
     async fn cluster(&self, auth: Auth) -> JsonResponse<ClusterView> {
@@ -30,7 +30,7 @@ impl Operations {
     async fn change_layout(
         &self,
         auth: Auth,
-        body: Body<LayoutChangeRequest>,
+        body: JsonBody<LayoutChangeRequest>,
     ) -> Result<JsonResponse<LayoutChange>, Problem> {
         let ordered = body.0.order();
         let change = auth.app.broker.cluster.change_layout(&auth.caller, ordered).await?.into();

@@ -1,7 +1,7 @@
 //! Queues: declare, look up, change, delete.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::queues::{DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView};
 use crate::api::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
 use crate::api::problem::Problem;
@@ -21,7 +21,7 @@ impl Queues {
         auth: Auth,
         /// The queue's name.
         queue: Path<QueueSegment>,
-        body: Body<QueueConfig>,
+        body: JsonBody<QueueConfig>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
@@ -94,7 +94,7 @@ impl Queues {
         /// Only if its etag is still this one.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: Body<QueueConfig>,
+        body: JsonBody<QueueConfig>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let (broker, name) = (&auth.app.broker, &queue.0.0);
         let change = body.0.into();

@@ -1,7 +1,7 @@
 //! Sessions: log in, list, log out.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::context::Here;
 use crate::api::dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
 use crate::api::params::{Cursor, Limit, Path, Query, SessionSegment};
@@ -19,7 +19,7 @@ impl Sessions {
     async fn create(
         &self,
         here: Here,
-        body: Body<SessionRequest>,
+        body: JsonBody<SessionRequest>,
     ) -> Result<JsonResponse<SessionCreated>, Problem> {
         let (request, broker) = (body.0, &here.app.broker);
         let terms =

@@ -2,7 +2,7 @@
 
 use super::messages::all_failed;
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::codes;
 use crate::api::dto::settlements::{
     LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
@@ -10,7 +10,7 @@ use crate::api::dto::settlements::{
 };
 use crate::api::params::{Path, QueueSegment, ReceiptSegment};
 use crate::api::problem::Problem;
-use crate::broker::{Action, Broker, Caller, Fault, Lease, Refusal, Settlement, Source};
+use crate::broker::{Action, Broker, Caller, ExtendedLease, Fault, Refusal, Settlement, Source};
 use poem_openapi::OpenApi;
 
 /// The handlers of `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
@@ -47,7 +47,7 @@ impl Settlements {
         queue: Path<QueueSegment>,
         /// The receipt that `receive_messages` gave: paste yours.
         receipt: Path<ReceiptSegment>,
-        body: Body<LeaseExtension>,
+        body: JsonBody<LeaseExtension>,
     ) -> Result<JsonResponse<LeaseView>, Problem> {
         extend_one(&auth, Source::Queue(&queue.0.0), receipt.0.0, &body.0).await
     }
@@ -65,7 +65,7 @@ impl Settlements {
         queue: Path<QueueSegment>,
         /// The receipt that `receive_messages` gave: paste yours.
         receipt: Path<ReceiptSegment>,
-        body: Body<ReleaseRequest>,
+        body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
         let source = Source::Queue(&queue.0.0);
         let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
@@ -81,7 +81,7 @@ impl Settlements {
         auth: Auth,
         /// The queue's name.
         queue: Path<QueueSegment>,
-        body: Body<SettlementRequest>,
+        body: JsonBody<SettlementRequest>,
     ) -> Result<JsonResponse<SettlementResponse>, Problem> {
         settle_all(&auth, Source::Queue(&queue.0.0), body.0).await
     }
@@ -146,7 +146,7 @@ pub(in crate::api) async fn settle_one(
     by: &Caller,
     source: Source<'_>,
     settlement: Settlement,
-) -> Result<Option<Lease>, Problem> {
+) -> Result<Option<ExtendedLease>, Problem> {
     let settling = broker.messages.settle(by, source, vec![settlement]);
     let verdicts = settling.await.map_err(|refusal| match refusal {
         Refusal::Invalid(mut faults) => {

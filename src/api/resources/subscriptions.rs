@@ -1,7 +1,7 @@
 //! Subscriptions: declare, look up, change, delete.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::subscriptions::{SubscriptionConfig, SubscriptionPage, SubscriptionView};
 use crate::api::params::{Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment};
 use crate::api::problem::Problem;
@@ -27,7 +27,7 @@ impl Subscriptions {
         topic: Path<TopicSegment>,
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
-        body: Body<SubscriptionConfig>,
+        body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let (topic, name, given) = (&topic.0.0, &subscription.0.0, body.0.into());
         let broker = &auth.app.broker;
@@ -103,7 +103,7 @@ impl Subscriptions {
         /// Only if its etag is still this one.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: Body<SubscriptionConfig>,
+        body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
         let (topic, name, change) = (&topic.0.0, &subscription.0.0, body.0.into());
         let (broker, by) = (&auth.app.broker, &auth.caller);

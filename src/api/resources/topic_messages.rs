@@ -4,7 +4,7 @@ use super::browse::{page_of, whole};
 use super::messages::{judge_batch, receive_from};
 use super::settlements::{extend_one, settle_all, settle_one};
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
     RedriveResult,
@@ -56,7 +56,7 @@ impl TopicMessages {
         /// each message is stored once. 1 to 128 visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
-        body: Body<SendRequest>,
+        body: JsonBody<SendRequest>,
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = traced(body.0.messages, auth.traceparent.as_ref());
@@ -130,7 +130,7 @@ impl TopicMessages {
         topic: Path<TopicSegment>,
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
-        body: Body<RedriveRequest>,
+        body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
         Ok(JsonResponse::ok(
@@ -176,7 +176,7 @@ impl TopicMessages {
         /// leased under it. 1 to 128 visible ASCII characters; not with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
-        body: Body<ReceiveRequest>,
+        body: JsonBody<ReceiveRequest>,
     ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
         receive_from(&auth, source(&topic, &subscription), body.0, key.0).await
     }
@@ -222,7 +222,7 @@ impl TopicMessages {
         subscription: Path<SubscriptionSegment>,
         /// The receipt that `receive_subscription_messages` gave: paste yours.
         receipt: Path<ReceiptSegment>,
-        body: Body<LeaseExtension>,
+        body: JsonBody<LeaseExtension>,
     ) -> Result<JsonResponse<LeaseView>, Problem> {
         extend_one(&auth, source(&topic, &subscription), receipt.0.0, &body.0).await
     }
@@ -242,7 +242,7 @@ impl TopicMessages {
         subscription: Path<SubscriptionSegment>,
         /// The receipt that `receive_subscription_messages` gave: paste yours.
         receipt: Path<ReceiptSegment>,
-        body: Body<ReleaseRequest>,
+        body: JsonBody<ReleaseRequest>,
     ) -> Result<Empty, Problem> {
         let source = source(&topic, &subscription);
         let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
@@ -264,7 +264,7 @@ impl TopicMessages {
         topic: Path<TopicSegment>,
         /// The subscription's name.
         subscription: Path<SubscriptionSegment>,
-        body: Body<SettlementRequest>,
+        body: JsonBody<SettlementRequest>,
     ) -> Result<JsonResponse<SettlementResponse>, Problem> {
         settle_all(&auth, source(&topic, &subscription), body.0).await
     }

@@ -1,7 +1,7 @@
 //! Topics: declare, look up, change, delete; and who else may use them.
 
 use crate::api::auth::Auth;
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::grants::{GrantPage, GrantRequest, GrantView};
 use crate::api::dto::topics::{TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicView};
 use crate::api::params::{
@@ -24,7 +24,7 @@ impl Topics {
         auth: Auth,
         /// The topic's name.
         topic: Path<TopicSegment>,
-        body: Body<TopicConfig>,
+        body: JsonBody<TopicConfig>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
@@ -97,7 +97,7 @@ impl Topics {
         /// Only if its etag is still this one.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: Body<TopicConfig>,
+        body: JsonBody<TopicConfig>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let (broker, name) = (&auth.app.broker, &topic.0.0);
         let change = body.0.into();
@@ -127,10 +127,10 @@ impl Topics {
 }
 
 /// The handlers of `/topics/{topic}/grants`.
-pub struct Grants;
+pub struct TopicGrantRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Grants {
+impl TopicGrantRoutes {
     /// List a topic's grants
     #[oai(path = "/topics/:topic/grants", method = "get", operation_id = "list_topic_grants")]
     async fn list(
@@ -164,7 +164,7 @@ impl Grants {
         topic: Path<TopicSegment>,
         /// The user's name, or `*` for every user.
         username: Path<GranteeSegment>,
-        body: Body<GrantRequest>,
+        body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let rights = body.0.rights.into_iter().map(Right::from);
         let (broker, by) = (&auth.app.broker, &auth.caller);

@@ -1,7 +1,7 @@
 //! Users: register, look up, change, delete.
 
 use crate::api::auth::{Auth, Visitor};
-use crate::api::body::{Body, Empty, JsonResponse};
+use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::scalars::Secret;
 use crate::api::dto::users::{Owned, Registration, UserPage, UserPatch, UserView};
 use crate::api::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
@@ -21,7 +21,7 @@ impl Users {
     async fn register(
         &self,
         visitor: Visitor,
-        body: Body<Registration>,
+        body: JsonBody<Registration>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let (broker, by) = (&visitor.app.broker, visitor.caller.as_ref());
         let Registration { username, password, setup_token } = body.0;
@@ -83,7 +83,7 @@ impl Users {
         /// Only if its etag is still this one.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: Body<UserPatch>,
+        body: JsonBody<UserPatch>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let (broker, name) = (&auth.app.broker, &username.0.0);
         let (patch, etag) = (body.0.into(), if_match.etag());

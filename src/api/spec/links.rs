@@ -4,7 +4,7 @@
 use serde_yaml_ng::{Mapping, Value};
 
 /// After an operation has succeeded.
-struct Links {
+struct OperationLinks {
     from: &'static str,
     to: &'static [&'static str],
     /// Path parameters, and where their values are.
@@ -16,35 +16,39 @@ const TOPIC: (&str, &str) = ("topic", "$request.path.topic");
 const SUBSCRIPTION: (&str, &str) = ("subscription", "$request.path.subscription");
 const RECEIPT: (&str, &str) = ("receipt", "$response.body#/messages/0/receipt");
 
-static LINKS: &[Links] = &[
-    Links {
+static LINKS: &[OperationLinks] = &[
+    OperationLinks {
         from: "create_session",
         to: &["delete_session"],
         with: &[("session_id", "$response.body#/session_id")],
     },
-    Links {
+    OperationLinks {
         from: "create_api_key",
         to: &["delete_api_key"],
         with: &[("api_key_id", "$response.body#/api_key_id")],
     },
-    Links { from: "put_queue", to: &["send_messages", "receive_messages"], with: &[QUEUE] },
-    Links {
+    OperationLinks {
+        from: "put_queue",
+        to: &["send_messages", "receive_messages"],
+        with: &[QUEUE],
+    },
+    OperationLinks {
         from: "send_messages",
         to: &["get_message", "reschedule_message", "delete_message"],
         with: &[QUEUE, ("message_id", "$response.body#/results/0/id")],
     },
-    Links {
+    OperationLinks {
         from: "receive_messages",
         to: &["ack_message", "extend_lease", "release_message"],
         with: &[QUEUE, RECEIPT],
     },
-    Links { from: "put_topic", to: &["publish_messages"], with: &[TOPIC] },
-    Links {
+    OperationLinks { from: "put_topic", to: &["publish_messages"], with: &[TOPIC] },
+    OperationLinks {
         from: "put_subscription",
         to: &["receive_subscription_messages"],
         with: &[TOPIC, SUBSCRIPTION],
     },
-    Links {
+    OperationLinks {
         from: "receive_subscription_messages",
         to: &[
             "ack_subscription_message",

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 /// What a path belongs to.
 #[derive(Clone, Copy, Debug)]
-pub struct Route {
+pub struct MatchedPath {
     /// The template, as the log and the metrics write it.
     pub template: &'static str,
     /// The row, where the method has one.
@@ -55,11 +55,11 @@ fn fits(template: &Template, path: &str) -> bool {
 
 /// The route of a request. `HEAD` goes the way of `GET`.
 #[must_use]
-pub fn route(method: &str, path: &str) -> Option<Route> {
+pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
     let template = TEMPLATES.get(segments(path))?.iter().find(|t| fits(t, path))?;
     let method = if method == "HEAD" { "GET" } else { method };
     let operation = template.rows.iter().copied().find(|row| row.method == method);
-    Some(Route { template: template.path, operation })
+    Some(MatchedPath { template: template.path, operation })
 }
 
 /// The methods that a template takes, for the header `Allow`.

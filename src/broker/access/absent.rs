@@ -16,7 +16,7 @@ const REMEMBERED_MS: u64 = 600_000;
 
 /// Users that other records name but that have no record here, and since when, on the boot-time clock in ms.
 #[derive(Default)]
-pub(in crate::broker) struct Missed(Mutex<BTreeMap<UserId, u64>>);
+pub(in crate::broker) struct AbsentUsers(Mutex<BTreeMap<UserId, u64>>);
 
 impl Access {
     /// Whether a user was deleted for certain. `false` may become `true` later, so callers ask again.

@@ -2,16 +2,16 @@
 //! registers on the machine of a node.
 
 use super::Access;
-use super::users::{HASHERS_BUSY, Standing, live, live_user, new_user, user_key};
+use super::users::{HASHERS_BUSY, UserStanding, live, live_user, new_user, user_key};
 use crate::base::ids::{Generation, UserId};
 use crate::base::limits::REGISTER_TIME;
 use crate::base::names::UserName;
 use crate::broker::access::absent::ABSENT_MS;
 use crate::broker::audit::{Act, OK};
 use crate::broker::records::{Step, free_draft};
-use crate::broker::{BrokerResult, Origin, Outcome, Refusal};
+use crate::broker::{BrokerResult, Outcome, Refusal, RequestOrigin};
 use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Record, RecordKey, State, User, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 
@@ -65,7 +65,7 @@ impl Access {
             .map_err(|e| Refusal::invalid("username", "name", e.to_string()))?;
         if self.catalog.user(&name).is_none() {
             new_user(name.as_str(), password)?;
-            match self.create_user(&name, password, Standing::Admin, THIS_NODE).await {
+            match self.create_user(&name, password, UserStanding::Admin, THIS_NODE).await {
                 // Another node was faster: the user exists, and is made an administrator below.
                 Ok(()) | Err(Refusal::NameTaken { .. }) => {}
                 Err(refusal) => return Err(refusal),
@@ -114,7 +114,7 @@ impl Access {
             }
             let generation = latest.map_or_else(|| Generation::random(rng), |it| it.generation);
             let value = Value::FirstAdmin(candidate);
-            Ok(Step::Write(Draft { generation, state: State::Live, value }))
+            Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
         };
         let first = self.records.alter(&RecordKey::new(Kind::FirstAdmin, Vec::new()), rule).await?;
         if (is_first || is_sure)
@@ -175,5 +175,5 @@ fn note_appointed(name: &str, why: &str) {
         outcome: OK,
         detail: why,
     };
-    act.note(&Origin::from(THIS_NODE));
+    act.note(&RequestOrigin::from(THIS_NODE));
 }

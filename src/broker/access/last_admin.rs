@@ -6,7 +6,7 @@ use crate::base::ids::{Generation, UserId};
 use crate::broker::records::Step;
 use crate::broker::{BrokerResult, Outcome, Refusal};
 use crate::metadata::Draft;
-use crate::protocol::record::{Record, RecordKey, State, User};
+use crate::protocol::record::{Record, RecordKey, RecordState, User};
 use std::sync::Arc;
 
 /// The refusal of a change that would remove the last administrator.
@@ -76,7 +76,7 @@ impl Access {
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(latest) if latest.version == changed.version => {
                 let generation = match latest.state {
-                    State::Free => Generation::random(&*self.rng),
+                    RecordState::Free => Generation::random(&*self.rng),
                     _ => latest.generation,
                 };
                 // Passwords that nodes remember belong to a version: none comes twice.

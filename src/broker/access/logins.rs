@@ -24,7 +24,7 @@ struct Notice {
 }
 
 /// Logins at all nodes, as far as this node has heard of them. Names count whether or not a user has them.
-struct Counts {
+struct LoginCounts {
     clock: Arc<dyn Clock>,
     failed_there: Rates<(UserName, IpAddr)>,
     failed_anywhere: Rates<UserName>,
@@ -32,7 +32,7 @@ struct Counts {
     succeeded: Rates<(UserName, IpAddr)>,
 }
 
-impl Counts {
+impl LoginCounts {
     /// Counts a login, and returns whether it has changed anything.
     fn add(&self, name: &UserName, network: IpAddr, was_right: bool) -> bool {
         let (there, now_ms) = ((name.clone(), network), self.clock.boottime_ms());
@@ -49,14 +49,14 @@ impl Counts {
 
 /// Decides whether a password may be tried.
 pub(super) struct Guesses {
-    counts: Arc<Counts>,
+    counts: Arc<LoginCounts>,
     registers: Arc<Registers>,
 }
 
 impl Guesses {
     /// Counts from now on, also what other nodes tell.
     pub(super) fn new(registers: &Arc<Registers>, clock: Arc<dyn Clock>) -> Self {
-        let counts = Arc::new(Counts {
+        let counts = Arc::new(LoginCounts {
             clock,
             failed_there: Rates::new(limits::FAILED_LOGINS_PER_MINUTE),
             failed_anywhere: Rates::new(limits::FAILED_LOGINS_ANYWHERE_PER_MINUTE),
@@ -79,7 +79,7 @@ impl Guesses {
     /// # Errors
     /// `RateLimited`.
     pub(super) fn check(&self, name: &UserName, address: IpAddr) -> BrokerResult<()> {
-        let Counts { clock, failed_there, failed_anywhere, succeeded } = &*self.counts;
+        let LoginCounts { clock, failed_there, failed_anywhere, succeeded } = &*self.counts;
         let (there, now_ms) = ((name.clone(), network_of(address)), clock.boottime_ms());
         failed_there.check(&there, now_ms)?;
         failed_anywhere.check(name, now_ms).or_else(|refusal| {

@@ -47,7 +47,7 @@ pub struct Access {
     /// Held during changes that may remove the last administrator or make the first one: two administrators
     /// that remove each other at once must not both succeed.
     pub(super) admins: tokio::sync::Mutex<()>,
-    missed: absent::Missed,
+    missed: absent::AbsentUsers,
     /// Since when this node has found no administrator in the cluster, on the boot-time clock, in ms.
     no_admin_since_ms: Mutex<Option<u64>>,
 }
@@ -71,7 +71,7 @@ impl Access {
             logins: Rates::new(limits::LOGINS_PER_MINUTE),
             registrations: Rates::new(limits::REGISTRATIONS_PER_MINUTE),
             admins: tokio::sync::Mutex::new(()),
-            missed: absent::Missed::default(),
+            missed: absent::AbsentUsers::default(),
             no_admin_since_ms: Mutex::default(),
         }
     }

@@ -21,12 +21,12 @@ pub(in crate::broker) type Checked = [u8; 32];
 pub(in crate::broker) struct BasicCache {
     /// Random per process: the entries are worth nothing outside it.
     key: Zeroizing<[u8; 32]>,
-    entries: Mutex<Entries>,
+    entries: Mutex<CheckedPasswords>,
 }
 
 /// Each entry is in both collections: one for lookups, one in the order of insertion.
 #[derive(Default)]
-struct Entries {
+struct CheckedPasswords {
     known: BTreeSet<Checked>,
     by_age: VecDeque<Checked>,
 }

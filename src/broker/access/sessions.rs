@@ -10,9 +10,9 @@ use crate::base::shares::network_of;
 use crate::broker::audit::{self, Act};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
-use crate::broker::{BrokerResult, Caller, Credential, Origin, Page, Refusal};
+use crate::broker::{BrokerResult, Caller, Credential, Page, Refusal, RequestOrigin};
 use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Record, RecordKey, Session, State, User, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Session, User, Value};
 use crate::security::{Token, TokenKind};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -74,7 +74,7 @@ impl Access {
     pub async fn authenticate_bearer(
         &self,
         token: &str,
-        origin: impl Into<Origin>,
+        origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
         let key = match self.keys.token_hash(token).ok_or(Refusal::Unauthenticated)? {
@@ -132,7 +132,7 @@ impl Access {
         &self,
         name: &str,
         password: &str,
-        origin: impl Into<Origin>,
+        origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
         let address = origin.address;
@@ -160,7 +160,12 @@ impl Access {
         Ok(caller)
     }
 
-    fn remembered(&self, name: &UserName, password: &str, origin: &Origin) -> Option<Caller> {
+    fn remembered(
+        &self,
+        name: &UserName,
+        password: &str,
+        origin: &RequestOrigin,
+    ) -> Option<Caller> {
         let record = self.catalog.user(name)?;
         // The current record of the user [F21]; a disabled user takes as long as an unknown one.
         let user = record.user().filter(|user| !user.disabled)?;
@@ -178,7 +183,7 @@ impl Access {
         name: &str,
         password: &str,
         terms: impl Into<SessionTerms>,
-        origin: impl Into<Origin>,
+        origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<NewSession> {
         let (terms, origin) = (terms.into(), origin.into());
         let ttl_ms = session_ms(terms.ttl_seconds)?;
@@ -294,7 +299,7 @@ impl Access {
         &self,
         name: &str,
         password: &str,
-        origin: &Origin,
+        origin: &RequestOrigin,
         event: &'static str,
     ) -> BrokerResult<(UserName, User)> {
         let checked = self.try_password(name, password, origin.address).await;
@@ -413,7 +418,7 @@ impl Access {
             Some(_) => Err(Refusal::Internal),
             None => Ok(Step::Write(Draft {
                 generation: Generation::random(rng),
-                state: State::Live,
+                state: RecordState::Live,
                 value: value.clone(),
             })),
         };
@@ -460,7 +465,7 @@ fn session_ms(ttl_seconds: i32) -> BrokerResult<u64> {
     }
 }
 
-fn caller(name: UserName, user: &User, origin: &Origin) -> Caller {
+fn caller(name: UserName, user: &User, origin: &RequestOrigin) -> Caller {
     let credential = Credential::Password { version: user.password_version };
     Caller { user: user.id, name, admin: user.admin, credential, origin: origin.clone() }
 }
@@ -474,7 +479,7 @@ fn count_login(outcome: &'static str) {
     metrics::counter!("tertulia_logins_total", "outcome" => outcome).increment(1);
 }
 
-fn note_login_refused(event: &'static str, name: &str, refusal: &Refusal, origin: &Origin) {
+fn note_login_refused(event: &'static str, name: &str, refusal: &Refusal, origin: &RequestOrigin) {
     count_login(audit::outcome(refusal));
     audit::note_refused(event, name, refusal, origin);
 }

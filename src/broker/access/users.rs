@@ -9,11 +9,11 @@ use crate::broker::audit::{Act, OK, note_refused};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::records::Step;
 use crate::broker::{
-    BrokerResult, Caller, Credential, Entry, Fault, Origin, Page, Refusal, check_if_match,
+    BrokerResult, Caller, Credential, Entry, Fault, Page, Refusal, RequestOrigin, check_if_match,
 };
-use crate::config::Registration;
+use crate::config::RegistrationPolicy;
 use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Quotas, Record, RecordKey, State, User, Value};
+use crate::protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, User, Value};
 use std::net::IpAddr;
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub struct UserPatch {
 
 /// What a new user is from its first moment on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::broker) enum Standing {
+pub(in crate::broker) enum UserStanding {
     /// A user, and nothing else.
     Plain,
     /// It becomes the first administrator, if the cluster has none.
@@ -71,7 +71,7 @@ impl Access {
     pub async fn register(
         &self,
         by: Option<&Caller>,
-        origin: impl Into<Origin>,
+        origin: impl Into<RequestOrigin>,
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
@@ -86,7 +86,7 @@ impl Access {
         &self,
         setup_token: Option<&str>,
         by: Option<&Caller>,
-        origin: Origin,
+        origin: RequestOrigin,
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
@@ -101,15 +101,15 @@ impl Access {
         &self,
         setup_token: Option<&str>,
         by: Option<&Caller>,
-        origin: &Origin,
+        origin: &RequestOrigin,
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
         let by_admin = by.is_some_and(|by| self.is_admin(by));
         let is_open = match self.settings.registration {
-            Registration::Auto => origin.is_local,
-            Registration::Open => true,
-            Registration::Closed => false,
+            RegistrationPolicy::Auto => origin.is_local,
+            RegistrationPolicy::Open => true,
+            RegistrationPolicy::Closed => false,
         };
         match setup_token {
             Some(token) => self.check_setup_token(token).await?,
@@ -121,7 +121,7 @@ impl Access {
             self.registrations.take(&network_of(origin.address), self.clock.boottime_ms())?;
         }
         let is_trusted = setup_token.is_some() || origin.is_local;
-        let standing = if is_trusted { Standing::Trusted } else { Standing::Plain };
+        let standing = if is_trusted { UserStanding::Trusted } else { UserStanding::Plain };
         self.create_user(&name, password, standing, origin.address).await?;
         let actor = by.map_or(name.as_str(), |by| by.name.as_str());
         let object = ("user", name.as_str());
@@ -291,12 +291,14 @@ impl Access {
         &self,
         name: &UserName,
         password: &str,
-        standing: Standing,
+        standing: UserStanding,
         address: IpAddr,
     ) -> BrokerResult<()> {
         let key = user_key(name);
         let require_free = |latest: Option<&Arc<Record>>| match latest {
-            Some(record) if record.state != State::Free => Err(Refusal::NameTaken { what: "user" }),
+            Some(record) if record.state != RecordState::Free => {
+                Err(Refusal::NameTaken { what: "user" })
+            }
             _ => Ok(()),
         };
         // Checked before the expensive hash.
@@ -312,14 +314,14 @@ impl Access {
                 id,
                 password: password.clone(),
                 password_version: 1,
-                admin: standing == Standing::Admin,
+                admin: standing == UserStanding::Admin,
                 disabled: false,
                 created_ms: now_ms,
                 updated_ms: now_ms,
                 sessions_epoch: 0,
                 spared: None,
                 keys_epoch: 0,
-                is_trusted: standing != Standing::Plain,
+                is_trusted: standing != UserStanding::Plain,
                 quotas: Quotas::default(),
             };
             Ok(Step::Write(live(Generation::random(rng), user)))
@@ -395,7 +397,7 @@ pub(crate) fn user_in_path(name: &str) -> BrokerResult<UserName> {
 }
 
 pub(in crate::broker) fn live(generation: Generation, user: User) -> Draft {
-    Draft { generation, state: State::Live, value: Value::User(user) }
+    Draft { generation, state: RecordState::Live, value: Value::User(user) }
 }
 
 pub(in crate::broker) fn live_user(

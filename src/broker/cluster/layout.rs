@@ -6,7 +6,7 @@ use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::HOMES;
 use crate::broker::refusal::Outcome;
 use crate::broker::{BrokerResult, Caller, Refusal};
-use crate::layout::changes::{Change, Kind, Order, Phase, Unfit};
+use crate::layout::changes::{ChangeKind, ChangePhase, LayoutOrder, LayoutTransition, Unfit};
 use crate::layout::placement::Placement;
 use crate::layout::seats::Seats;
 use crate::layout::view::View;
@@ -14,7 +14,7 @@ use crate::membership::Members;
 use crate::metadata::layouts::InForce;
 use crate::metadata::{ChangeError, Draft};
 use crate::protocol::quorum::covers;
-use crate::protocol::record::{Kind as RecordKind, RecordKey, State, Value};
+use crate::protocol::record::{Kind as RecordKind, RecordKey, RecordState, Value};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(in crate::broker) const ONCE: Generation = Generation([0; 16]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ordered {
     /// What is to be done.
-    pub order: Order,
+    pub order: LayoutOrder,
     /// Data that only the leaving node has may be given up.
     pub accepts_loss: bool,
     /// Only report what would happen.
@@ -44,7 +44,7 @@ pub struct ChangeState {
     /// The version that it begins with, or ended with.
     pub version: u64,
     /// What it is for.
-    pub kind: Kind,
+    pub kind: ChangeKind,
     /// The node that it is about; of a replacement, the node that leaves.
     pub node: NodeId,
     /// The node that takes its place, of a replacement.
@@ -54,7 +54,7 @@ pub struct ChangeState {
     /// All members that leave by it.
     pub leaving: Vec<NodeId>,
     /// How far it has come; `None`: nothing is left to do.
-    pub phase: Option<Phase>,
+    pub phase: Option<ChangePhase>,
     /// Placement slots whose replicas change: those with everything copied, and all.
     pub slots: (usize, usize),
     /// What it waits for, in words.
@@ -116,7 +116,7 @@ impl ClusterControl {
         let Ordered { order, accepts_loss, .. } = ordered;
         if is_new {
             let mut detail = format!("{:?}", order.kind()).to_lowercase();
-            if let Order::Replace { new, .. } = order {
+            if let LayoutOrder::Replace { new, .. } = order {
                 detail += &format!(" by {new}");
             }
             if accepts_loss {
@@ -173,7 +173,8 @@ impl ClusterControl {
         if is_dry {
             return Ok(Some((state, false)));
         }
-        let draft = Draft { generation: ONCE, state: State::Live, value: Value::Layout(next) };
+        let draft =
+            Draft { generation: ONCE, state: RecordState::Live, value: Value::Layout(next) };
         match self.registers.change(key, version, draft).await {
             Ok(_) => Ok(Some((state, true))),
             Err(ChangeError::Conflict(_)) => Ok(None),
@@ -182,12 +183,16 @@ impl ClusterControl {
     }
 
     /// The order with the zone of the newcomer, if that has announced one.
-    fn located(&self, order: Order) -> Order {
+    fn located(&self, order: LayoutOrder) -> LayoutOrder {
         let members = self.cluster.members.borrow();
         let of = |node: NodeId| members.get(&node).and_then(|member| member.zone);
         match order {
-            Order::Replace { old, new, .. } => Order::Replace { old, new, zone: of(new) },
-            Order::Join { node, weight, .. } => Order::Join { node, weight, zone: of(node) },
+            LayoutOrder::Replace { old, new, .. } => {
+                LayoutOrder::Replace { old, new, zone: of(new) }
+            }
+            LayoutOrder::Join { node, weight, .. } => {
+                LayoutOrder::Join { node, weight, zone: of(node) }
+            }
             _ => order,
         }
     }
@@ -197,7 +202,7 @@ impl ClusterControl {
         &self,
         now: &InForce,
         (next, placement): (&Seats, &Placement),
-        order: Order,
+        order: LayoutOrder,
     ) -> BrokerResult<()> {
         let Some(change) = &next.change else { return Ok(()) };
         let is_away = |node: &NodeId| !self.coordinator.is_up(*node);
@@ -211,7 +216,7 @@ impl ClusterControl {
             return Err(Refusal::WouldLoseData(AtRisk::new(at_risk.into_iter().collect())));
         }
         let rest = |node: &NodeId| next.is_put_to_rest(*node);
-        if order.kind() == Kind::Rest
+        if order.kind() == ChangeKind::Rest
             && !self.at_risk(placement, &next.members().filter(rest).collect()).is_empty()
         {
             let why =
@@ -252,8 +257,8 @@ impl ClusterControl {
 
     /// Refuses a newcomer that this node does not hear of within [`HEARSAY_TIME`], as its id is probably
     /// wrong. Refuses to drain a node that does not answer, and to put one to rest that does.
-    async fn check_nodes(&self, seats: &Seats, order: Order) -> BrokerResult<()> {
-        if let Order::Drain(node) = order
+    async fn check_nodes(&self, seats: &Seats, order: LayoutOrder) -> BrokerResult<()> {
+        if let LayoutOrder::Drain(node) = order
             && seats.has(node)
             && !self.coordinator.is_up(node)
         {
@@ -261,7 +266,7 @@ impl ClusterControl {
                 "the node does not answer, and cannot hand anything over; `remove` gives it up";
             return Err(Refusal::invalid("node", "away", why));
         }
-        if let Order::Rest(node) = order
+        if let LayoutOrder::Rest(node) = order
             && !self.is_away(node)
         {
             let why = "the node answers: it would only copy everything anew";
@@ -316,8 +321,8 @@ impl ClusterControl {
     fn state_of_change(
         &self,
         (seats, placement): (&Seats, &Placement),
-        change: &Change,
-        order: Order,
+        change: &LayoutTransition,
+        order: LayoutOrder,
     ) -> ChangeState {
         let copiers = placement.copiers();
         let is_up = |node: &NodeId| self.coordinator.is_up(*node);
@@ -328,8 +333,8 @@ impl ClusterControl {
             false => Some(format!("node {node} does not answer")),
             true if copiers.contains(&node) && !change.copied.contains(&node) => {
                 let what = match change.phase {
-                    Phase::Copy => "what it is to keep",
-                    Phase::Joint => "what came meanwhile",
+                    ChangePhase::Copy => "what it is to keep",
+                    ChangePhase::Joint => "what came meanwhile",
                 };
                 let left = match self.streams_to_copy(node) {
                     0 => String::new(),
@@ -352,7 +357,7 @@ impl ClusterControl {
         let moving: Vec<_> = placement.views(HOMES).filter(moves).collect();
         let is_copied = |view: &&crate::layout::view::View| {
             let mut copiers = view.replicas().into_iter().filter(|node| view.has_to_copy(*node));
-            change.phase == Phase::Joint || copiers.all(|node| change.copied.contains(&node))
+            change.phase == ChangePhase::Joint || copiers.all(|node| change.copied.contains(&node))
         };
         ChangeState {
             version: seats.version,
@@ -368,7 +373,7 @@ impl ClusterControl {
 }
 
 /// The state of an order of which nothing is left to do.
-fn done(seats: &Seats, order: Order) -> ChangeState {
+fn done(seats: &Seats, order: LayoutOrder) -> ChangeState {
     ChangeState {
         version: seats.version,
         kind: order.kind(),
@@ -383,11 +388,11 @@ fn done(seats: &Seats, order: Order) -> ChangeState {
     }
 }
 
-fn field_of_newcomer(order: Order) -> &'static str {
-    if let Order::Replace { .. } = order { "new_node" } else { "node" }
+fn field_of_newcomer(order: LayoutOrder) -> &'static str {
+    if let LayoutOrder::Replace { .. } = order { "new_node" } else { "node" }
 }
 
-fn unfit(order: Order, why: Unfit) -> Refusal {
+fn unfit(order: LayoutOrder, why: Unfit) -> Refusal {
     let field = match why {
         Unfit::UnderWay => return Refusal::LayoutChanged,
         Unfit::NoMember | Unfit::Last => "node",

@@ -7,11 +7,11 @@ use crate::base::ids::{Generation, NodeId};
 use crate::base::limits::{
     HANDOVER_IDLE_STREAMS_AT_ONCE, HANDOVER_PAUSE, HANDOVER_STREAMS_AT_ONCE, HOMES, REVOKE_TIME,
 };
-use crate::layout::changes::Phase;
+use crate::layout::changes::ChangePhase;
 use crate::layout::seats::Seats;
 use crate::metadata::layouts::InForce;
 use crate::metadata::{ChangeError, Draft};
-use crate::protocol::record::{RecordKey, State, Value};
+use crate::protocol::record::{RecordKey, RecordState, Value};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::repair::PeerCopy;
 use crate::telemetry::roster::Worker;
@@ -104,7 +104,7 @@ impl ClusterControl {
     }
 
     /// Copies all that this node has to keep, from so many members that nothing decided is missing.
-    async fn copy(&self, now: &InForce, phase: Phase) -> Result<(), String> {
+    async fn copy(&self, now: &InForce, phase: ChangePhase) -> Result<(), String> {
         let me = self.cluster.node;
         let mut told = BTreeSet::new();
         for node in now.seats.members() {
@@ -128,7 +128,7 @@ impl ClusterControl {
         if !is_copied {
             return Err("too few of the replicas of a queue or topic answer".to_owned());
         }
-        if phase == Phase::Joint {
+        if phase == ChangePhase::Joint {
             // The new replicas may soon decide without the old ones. A node that still uses an older layout
             // has then heard nothing for so long that it no longer believes its records.
             tokio::time::sleep_until(since + REVOKE_TIME).await;
@@ -237,7 +237,8 @@ impl ClusterControl {
             let Value::Layout(seats) = &record.value else { break };
             let next = Some(seats).filter(|seats| seats.version == version).and_then(&amended);
             let Some(next) = next else { return Ok(()) };
-            let draft = Draft { generation: ONCE, state: State::Live, value: Value::Layout(next) };
+            let draft =
+                Draft { generation: ONCE, state: RecordState::Live, value: Value::Layout(next) };
             match self.registers.change(key.clone(), record.version, draft).await {
                 Ok(_) => return Ok(()),
                 Err(ChangeError::Conflict(_)) => {}

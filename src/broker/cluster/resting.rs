@@ -7,7 +7,7 @@ use super::ClusterControl;
 use super::layout::Ordered;
 use crate::base::ids::NodeId;
 use crate::base::limits::{REST_AFTER, REST_PERIOD};
-use crate::layout::changes::Order;
+use crate::layout::changes::LayoutOrder;
 use crate::metadata::layouts::InForce;
 use crate::telemetry::roster::Worker;
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ impl ClusterControl {
                 false => None,
             };
             for node in absences.note(away, Instant::now()) {
-                match self.turn(Order::Rest(node)).await {
+                match self.turn(LayoutOrder::Rest(node)).await {
                     Ok(()) => tracing::warn!(%node, "a member that is away for long rests"),
                     Err(why) => obstacle = Some(why),
                 }
@@ -66,7 +66,7 @@ impl ClusterControl {
     /// Wakes this node if it rests, or cancels its rest if that is under way.
     pub(in crate::broker) async fn wake(&self, now: &InForce) -> Result<(), String> {
         let me = self.cluster.node;
-        if now.seats.is_put_to_rest(me) { self.turn(Order::Wake(me)).await } else { Ok(()) }
+        if now.seats.is_put_to_rest(me) { self.turn(LayoutOrder::Wake(me)).await } else { Ok(()) }
     }
 
     /// Corrects this node's zone in the layout if its settings name another one.
@@ -80,10 +80,10 @@ impl ClusterControl {
         if !now.seats.members().all(|node| self.coordinator.is_up(node)) {
             return Ok(());
         }
-        self.turn(Order::Locate { node, zone }).await
+        self.turn(LayoutOrder::Locate { node, zone }).await
     }
 
-    async fn turn(&self, order: Order) -> Result<(), String> {
+    async fn turn(&self, order: LayoutOrder) -> Result<(), String> {
         let ordered = Ordered { order, accepts_loss: false, is_dry: false };
         let done = self.order_layout(ordered).await;
         done.map(|_| ())

@@ -5,7 +5,7 @@
 use super::ClusterControl;
 use crate::base::ids::NodeId;
 use crate::base::limits::STEP_BACK_AFTER;
-use crate::layout::changes::Phase;
+use crate::layout::changes::ChangePhase;
 use crate::layout::view::View;
 use crate::metadata::layouts::InForce;
 use crate::protocol::quorum::reached;
@@ -22,7 +22,8 @@ impl ClusterControl {
         loop {
             let now = layouts.now();
             let version = now.seats.version;
-            let is_joint = now.seats.change.as_ref().is_some_and(|it| it.phase == Phase::Joint);
+            let is_joint =
+                now.seats.change.as_ref().is_some_and(|it| it.phase == ChangePhase::Joint);
             if !is_joint || !layouts.has_seat() {
                 layouts.after(version).await;
                 continue;

@@ -21,7 +21,7 @@ use crate::base::memory::Reservation;
 use crate::broker::{Action, BrokerResult, Caller, Refusal};
 use crate::crdt::dot::Dot;
 use crate::protocol::op::{self, SettleAction, SettleItem};
-use crate::protocol::record::State as Stage;
+use crate::protocol::record::RecordState as Stage;
 use crate::replication::operations::settle::Settled;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -33,7 +33,7 @@ mod keeping;
 mod renewal;
 mod terms;
 
-pub use terms::{ConsumerTerms, End, Farewell, SourceName, Window};
+pub use terms::{ConsumerTerms, End, Farewell, FlowControl, SourceName};
 
 /// The first pause after the source could not be asked; each next one is twice as long, up to
 /// [`PAUSE_MAX`].
@@ -54,28 +54,28 @@ fn key_of(receipt: &Receipt) -> LeaseKey {
 
 /// The consumers of this node by the leases they hold, to inform them of settlements.
 #[derive(Default)]
-pub(in crate::broker) struct LeaseHolders(Mutex<BTreeMap<LeaseKey, Weak<Shared>>>);
+pub(in crate::broker) struct LeaseHolders(Mutex<BTreeMap<LeaseKey, Weak<ConsumerState>>>);
 
 impl LeaseHolders {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseKey, Weak<Shared>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseKey, Weak<ConsumerState>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A consumer. Dropped without [`Consumer::end`], its messages count as failed.
-pub struct Consumer(Arc<Shared>);
+pub struct Consumer(Arc<ConsumerState>);
 
 /// A handle to a consumer, for tasks that do not own it.
 #[derive(Clone)]
-pub struct Handle(Arc<Shared>);
+pub struct Handle(Arc<ConsumerState>);
 
-struct Shared {
+struct ConsumerState {
     messaging: Arc<Messaging>,
     by: Caller,
     source: SourceName,
     lease_seconds: Option<i32>,
-    window: Window,
-    state: Mutex<State>,
+    window: FlowControl,
+    state: Mutex<Holdings>,
     /// Notified when there may be room.
     room: Notify,
     /// Notified when a message is handed out, and when the consumer is gone.
@@ -85,8 +85,8 @@ struct Shared {
     _memory: Reservation,
 }
 
-struct State {
-    /// Messages that may still be handed out, with [`Window::Credit`].
+struct Holdings {
+    /// Messages that may still be handed out, with [`FlowControl::Credit`].
     credit: usize,
     /// Leased in advance and not handed out yet.
     ahead: VecDeque<Ahead>,
@@ -136,18 +136,18 @@ impl Messaging {
         let ConsumerTerms { source, lease_seconds, window } = terms;
         self.judge_receiver(&by, source.as_source()).await?;
         let credit = match window {
-            Window::Credit(credit) => credit,
-            Window::Unsettled(_) => 0,
+            FlowControl::Credit(credit) => credit,
+            FlowControl::Unsettled(_) => 0,
         };
         let (ahead, unsettled) = (VecDeque::new(), BTreeMap::new());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ConsumerState {
             _memory: self.account(&by).reserve(limits::REQUEST_BYTES)?,
             messaging: self.clone(),
             by,
             source,
             lease_seconds,
             window,
-            state: Mutex::new(State { credit, ahead, unsettled, ended: None }),
+            state: Mutex::new(Holdings { credit, ahead, unsettled, ended: None }),
             room: Notify::new(),
             pushed: Arc::default(),
             over: CancellationToken::new(),
@@ -218,7 +218,7 @@ impl Messaging {
 }
 
 /// Checks a consumer from time to time until it ends.
-async fn watch(consumer: Weak<Shared>) {
+async fn watch(consumer: Weak<ConsumerState>) {
     loop {
         tokio::time::sleep(limits::CONSUMER_PERIOD).await;
         let Some(consumer) = consumer.upgrade() else { return };
@@ -229,14 +229,14 @@ async fn watch(consumer: Weak<Shared>) {
     }
 }
 
-impl Drop for Shared {
+impl Drop for ConsumerState {
     fn drop(&mut self) {
         self.pushed.notify_one();
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl ConsumerState {
+    fn lock(&self) -> MutexGuard<'_, Holdings> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -258,8 +258,8 @@ impl Shared {
         let state = self.lock();
         let held = state.unsettled.len() + state.ahead.len();
         match self.window {
-            Window::Unsettled(max) => max.saturating_sub(held),
-            Window::Credit(_) => {
+            FlowControl::Unsettled(max) => max.saturating_sub(held),
+            FlowControl::Credit(_) => {
                 let credit = state.credit.saturating_sub(state.ahead.len());
                 credit.min(limits::CONSUMER_UNSETTLED_MAX.saturating_sub(held))
             }

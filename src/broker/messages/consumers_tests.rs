@@ -31,7 +31,7 @@ impl World {
             .unwrap();
     }
 
-    async fn consume(&self, by: &Caller, window: Window) -> Consumer {
+    async fn consume(&self, by: &Caller, window: FlowControl) -> Consumer {
         let source = SourceName::Queue("q".into());
         let terms = ConsumerTerms { source, lease_seconds: Some(60), window };
         self.broker.messages.consume(by.clone(), terms).await.unwrap()
@@ -76,7 +76,7 @@ async fn waits(consumer: &mut Consumer) -> bool {
 async fn credit_is_spent_by_messages_and_added_by_the_caller() {
     let world = world().await;
     world.send(5).await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(2)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Credit(2)).await;
     let first = next(&mut consumer).await.unwrap();
     next(&mut consumer).await.unwrap();
     world.settle(&first, Action::Ack).await;
@@ -92,7 +92,7 @@ async fn credit_is_spent_by_messages_and_added_by_the_caller() {
 async fn a_full_window_opens_when_a_message_is_settled_or_its_lease_is_over() {
     let world = world().await;
     world.send(4).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(2)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Unsettled(2)).await;
     let first = next(&mut consumer).await.unwrap();
     let second = next(&mut consumer).await.unwrap();
     assert!(waits(&mut consumer).await, "two are unsettled");
@@ -111,7 +111,7 @@ async fn a_full_window_opens_when_a_message_is_settled_or_its_lease_is_over() {
 async fn what_is_settled_through_another_node_makes_room_at_once() {
     let world = world().await;
     world.send(2).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(1)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Unsettled(1)).await;
     let first = next(&mut consumer).await.unwrap();
     assert!(waits(&mut consumer).await);
     world.settle_elsewhere(&first, SettleAction::Ack).await;
@@ -122,7 +122,7 @@ async fn what_is_settled_through_another_node_makes_room_at_once() {
 async fn what_was_extended_through_another_node_is_given_back_at_the_end() {
     let world = world().await;
     world.send(1).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(1)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Unsettled(1)).await;
     let first = next(&mut consumer).await.unwrap();
     world.settle_elsewhere(&first, SettleAction::Extend { duration_ms: 600_000 }).await;
     world.clock.advance_ms(70_000);
@@ -136,7 +136,7 @@ async fn an_end_gives_back_what_is_unsettled() {
     let world = world().await;
     world.send(3).await;
     for (farewell, failures) in [(Farewell::HandedBack, 0), (Farewell::Failed, 1)] {
-        let mut consumer = world.consume(&world.ana, Window::Credit(3)).await;
+        let mut consumer = world.consume(&world.ana, FlowControl::Credit(3)).await;
         let seen = next(&mut consumer).await.unwrap();
         consumer.end(farewell).await;
         let back = world.receive(10).await;
@@ -156,7 +156,7 @@ async fn an_end_gives_back_what_is_unsettled() {
 async fn a_dropped_consumer_failed() {
     let world = world().await;
     world.send(1).await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(1)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Credit(1)).await;
     next(&mut consumer).await.unwrap();
     drop(consumer);
     assert_eq!(world.receive(1).await[0].failure_count, 1);
@@ -166,7 +166,7 @@ async fn a_dropped_consumer_failed() {
 async fn what_is_leased_ahead_and_not_fetched_goes_to_others() {
     let world = world().await;
     world.send(3).await;
-    let mut consumer = world.consume(&world.ana, Window::Unsettled(3)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Unsettled(3)).await;
     next(&mut consumer).await.unwrap();
     world.clock.advance_ms(limits::CONSUMER_AHEAD_MS_MAX);
     let others = world.receive(10).await;
@@ -179,7 +179,7 @@ async fn what_is_leased_ahead_and_not_fetched_goes_to_others() {
 async fn a_message_that_was_not_sent_is_taken_back() {
     let world = world().await;
     world.send(1).await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(1)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Credit(1)).await;
     let message = next(&mut consumer).await.unwrap();
     consumer.take_back(&message);
     let again = world.receive(1).await;
@@ -193,7 +193,7 @@ async fn r45_rights_are_checked_at_each_delivery() {
     let grant = BTreeSet::from([Right::Receive]);
     world.broker.objects.put_grant(&world.ana, "q", "eva", grant).await.unwrap();
     world.send(3).await;
-    let mut consumer = world.consume(&eva, Window::Credit(3)).await;
+    let mut consumer = world.consume(&eva, FlowControl::Credit(3)).await;
     next(&mut consumer).await.unwrap();
     world.broker.objects.delete_grant(&world.ana, "q", "eva").await.unwrap();
     let forbidden = End::Refused(Refusal::Forbidden { needs: "receive" });
@@ -207,7 +207,7 @@ async fn r45_rights_are_checked_at_each_delivery() {
 async fn r45_a_session_that_ends_ends_its_consumers_while_they_wait() {
     let world = world().await;
     let session = log_in(&world.broker, "ana").await;
-    let mut consumer = world.consume(&session, Window::Credit(3)).await;
+    let mut consumer = world.consume(&session, FlowControl::Credit(3)).await;
     assert!(waits(&mut consumer).await);
     world.broker.access.log_out_current(&session).await.unwrap();
     let unauthenticated = End::Refused(Refusal::Unauthenticated);
@@ -230,7 +230,7 @@ async fn a_new_password_ends_what_the_old_one_opened() {
 #[tokio::test]
 async fn a_stop_ends_it() {
     let world = world().await;
-    let mut consumer = world.consume(&world.ana, Window::Credit(3)).await;
+    let mut consumer = world.consume(&world.ana, FlowControl::Credit(3)).await;
     assert!(waits(&mut consumer).await);
     world.broker.messages.stopping.cancel();
     assert_eq!(next(&mut consumer).await.unwrap_err(), End::Stopping);
@@ -247,7 +247,7 @@ async fn a_subscription_is_consumed_and_given_back_and_paused() {
     let durability = crate::broker::Durability::Quorum;
     broker.messages.publish(&ana, "t", messages, durability, true, None).await.unwrap();
     let source = SourceName::Subscription { topic: "t".into(), name: "s".into() };
-    let window = Window::Credit(2);
+    let window = FlowControl::Credit(2);
     let terms = ConsumerTerms { source: source.clone(), lease_seconds: Some(60), window };
     let mut consumer = broker.messages.consume(ana.clone(), terms).await.unwrap();
     let first = next(&mut consumer).await.unwrap();

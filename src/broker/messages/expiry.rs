@@ -21,9 +21,9 @@ const REST_MS: u64 = 100;
 const HEADS: usize = 1_000;
 
 /// Streams that are to be tried again after a while.
-type Waiting = Arc<Mutex<BTreeSet<Generation>>>;
+type PutOff = Arc<Mutex<BTreeSet<Generation>>>;
 
-fn streams(waiting: &Waiting) -> MutexGuard<'_, BTreeSet<Generation>> {
+fn streams(waiting: &PutOff) -> MutexGuard<'_, BTreeSet<Generation>> {
     waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -34,7 +34,7 @@ impl Messaging {
         // Messages that a crash left between two streams come first.
         self.note_links();
         let mut after = None;
-        let waiting = Waiting::default();
+        let waiting = PutOff::default();
         let mut heads_at = tokio::time::interval(PERIOD);
         heads_at.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -69,7 +69,7 @@ impl Messaging {
     }
 
     /// Has a stream tried again after a while: once, however often this is called meanwhile.
-    fn put_off(&self, waiting: &Waiting, generation: Generation) {
+    fn put_off(&self, waiting: &PutOff, generation: Generation) {
         if !streams(waiting).insert(generation) {
             return;
         }

@@ -8,7 +8,7 @@ use crate::base::ids::{LinkId, SubscriptionId, UserId};
 use crate::base::names::QueueName;
 use crate::broker::object::Object;
 use crate::protocol::op;
-use crate::protocol::record::{Phase, Queue, Record, RecordKey, State, Topic, Value};
+use crate::protocol::record::{Phase, Queue, Record, RecordKey, RecordState, Topic, Value};
 use crate::protocol::stream::MessageId;
 use crate::replication::maintenance::links::{Link, Tells};
 use crate::replication::operations::send::Stored;
@@ -34,7 +34,8 @@ impl Messaging {
             return None;
         }
         let (_, queue_record) = self.catalog.stream_by_generation(target.generation)?;
-        let queue = Queue::of(&queue_record.value).filter(|_| queue_record.state == State::Live)?;
+        let queue =
+            Queue::of(&queue_record.value).filter(|_| queue_record.state == RecordState::Live)?;
         let name = crate::broker::objects::name_of(key);
         let (topic_name, _) = name.split_once('/')?;
         Some(Link {

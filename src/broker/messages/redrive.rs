@@ -30,7 +30,7 @@ pub enum Letters {
 
 /// What a redrive did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Redriven {
+pub struct RedriveReport {
     /// Messages that are ready again.
     pub moved: i64,
     /// Dead letters that a further redrive may bring back.
@@ -49,9 +49,9 @@ impl Messaging {
         by: &Caller,
         source: Source<'_>,
         letters: Letters,
-    ) -> BrokerResult<Redriven> {
+    ) -> BrokerResult<RedriveReport> {
         let reading = self.reading(by, source, Right::Manage).await?;
-        let mut done = Redriven::default();
+        let mut done = RedriveReport::default();
         let ended = match letters {
             Letters::Oldest(max) => {
                 let max = usize::try_from(max).unwrap_or(0).clamp(1, REDRIVE_BATCH_MAX);
@@ -80,14 +80,14 @@ impl Messaging {
         by: &Caller,
         from: &Reading,
         max: usize,
-        done: &mut Redriven,
+        done: &mut RedriveReport,
     ) -> BrokerResult<()> {
         // Half of the time is left for the last page, and for the answer.
         let ends = Instant::now() + OPERATION_TIME / 2;
         let redriving = self.operations.redrive(&from.stream, from.reader, max);
         let in_place = self.or_refusal(&from.address, redriving.await).await?;
         (done.moved, done.remaining) = (whole(in_place.moved), whole(in_place.remaining));
-        let room = |done: &Redriven| max.saturating_sub(done.moved as usize);
+        let room = |done: &RedriveReport| max.saturating_sub(done.moved as usize);
         let mut browse = Browse {
             state: Some(Standing::Ready),
             after: None,
@@ -118,7 +118,7 @@ impl Messaging {
         by: &Caller,
         source: Source<'_>,
         ids: &[String],
-        done: &mut Redriven,
+        done: &mut RedriveReport,
     ) -> BrokerResult<()> {
         for id in ids {
             let (from, id) = self.reading_with(by, source, Right::Manage, id).await?;
@@ -148,7 +148,7 @@ impl Messaging {
         from: &Reading,
         messages: Vec<Seen>,
         max: usize,
-        done: &mut Redriven,
+        done: &mut RedriveReport,
     ) -> BrokerResult<usize> {
         let mut origins: BTreeMap<&str, Option<Reading>> = BTreeMap::new();
         for died in messages.iter().filter_map(|seen| seen.content.died.as_ref()) {

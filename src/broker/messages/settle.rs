@@ -52,7 +52,7 @@ pub enum Action {
 
 /// An extended lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lease {
+pub struct ExtendedLease {
     /// Its end, wall time in ms.
     pub expires_ms: u64,
     /// What is left, in ms.
@@ -67,7 +67,7 @@ pub enum Verdict {
     /// Durable on a majority.
     Done {
         /// The new end of an extended lease.
-        lease: Option<Lease>,
+        lease: Option<ExtendedLease>,
     },
     /// The message is leased to another consumer by now, or was given back. Nothing was recorded.
     Lost,
@@ -193,7 +193,7 @@ impl Messaging {
             Action::Extend { lease_seconds } => {
                 let duration_ms = u64::try_from(lease_seconds).unwrap_or(0) * 1_000;
                 let remaining_ms = duration_ms.saturating_sub(elapsed_ms);
-                Some(Lease {
+                Some(ExtendedLease {
                     expires_ms: self.clock.wall_ms() + remaining_ms,
                     remaining_ms: clamp(remaining_ms),
                     fence: i64::try_from(receipt.counter).unwrap_or(i64::MAX),

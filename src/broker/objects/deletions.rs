@@ -13,7 +13,7 @@ use crate::base::seams::blocking;
 use crate::broker::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
 use crate::metadata::{ChangeError, Draft};
 use crate::protocol::op::{self, Closes, Seal};
-use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, State, Topic, Value};
+use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, RecordState, Topic, Value};
 use crate::replication::replica::scan;
 use crate::telemetry::roster::Worker;
 use std::sync::{Arc, PoisonError};
@@ -159,7 +159,7 @@ impl Objects {
         // While this node was away, another may have found a message and lifted the seal: then no
         // subscription may be ended.
         self.records.confirm(key).await?;
-        let record = self.catalog.get(key).filter(|record| record.state == State::Sealed);
+        let record = self.catalog.get(key).filter(|record| record.state == RecordState::Sealed);
         let Some(record) = record else { return Ok(()) };
         let completed = match key.kind {
             Kind::Queue => self.complete::<Queue>(key, &record).await,
@@ -179,7 +179,7 @@ impl Objects {
         ending: Ending,
     ) -> BrokerResult<()> {
         let value = object.with_ending(ending).into_value();
-        let sealed = self.write(key, record, State::Sealed, value).await?;
+        let sealed = self.write(key, record, RecordState::Sealed, value).await?;
         self.complete::<T>(key, &sealed).await.map_err(once_begun)
     }
 
@@ -193,7 +193,7 @@ impl Objects {
             return Ok(Deleted::Draining);
         }
         let value = object.with_ending(Ending::Drain).into_value();
-        let draining = self.write(key, record, State::Live, value).await?;
+        let draining = self.write(key, record, RecordState::Live, value).await?;
         self.seal_data::<T>(key, &draining, Closes::Sends).await?;
         self.deletions.notify_one();
         Ok(Deleted::Draining)
@@ -213,7 +213,7 @@ impl Objects {
             // Decided before any subscription is ended: another node that counts at the same time may find
             // a message, and then the object stays with all its subscriptions.
             let value = object.clone().with_ending(Ending::Discard).into_value();
-            return match self.go_on(key, sealed, State::Sealed, value).await {
+            return match self.go_on(key, sealed, RecordState::Sealed, value).await {
                 Ok(doomed) => Box::pin(self.complete::<T>(key, &doomed)).await,
                 Err(Refusal::PreconditionFailed) => self.heed_faster::<T>(key, sealed).await,
                 Err(refusal) => Err(refusal),
@@ -227,7 +227,7 @@ impl Objects {
         // Noted before the name is freed, so that the worker drops the data even if another node frees the
         // name or this request is cancelled.
         self.dropped.lock().unwrap_or_else(PoisonError::into_inner).insert(sealed.generation);
-        let freed = self.go_on(key, sealed, State::Free, Value::Nothing).await;
+        let freed = self.go_on(key, sealed, RecordState::Free, Value::Nothing).await;
         self.deletions.notify_one();
         match freed {
             Err(Refusal::PreconditionFailed) => self.heed_faster::<T>(key, sealed).await,
@@ -238,11 +238,13 @@ impl Objects {
     /// Another node changed the record first: its decision stands, and is completed.
     async fn heed_faster<T: Object>(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
         match self.catalog.get(key).filter(|latest| latest.generation == sealed.generation) {
-            Some(latest) if latest.state == State::Live => Err(Refusal::NotEmpty),
-            Some(latest) if latest.state == State::Sealed && latest.version > sealed.version => {
+            Some(latest) if latest.state == RecordState::Live => Err(Refusal::NotEmpty),
+            Some(latest)
+                if latest.state == RecordState::Sealed && latest.version > sealed.version =>
+            {
                 Box::pin(self.complete::<T>(key, &latest)).await
             }
-            Some(latest) if latest.state == State::Sealed => {
+            Some(latest) if latest.state == RecordState::Sealed => {
                 Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown })
             }
             _ => Ok(()),
@@ -272,7 +274,7 @@ impl Objects {
         object: T,
     ) -> BrokerResult<()> {
         let value = object.with_ending(Ending::No).into_value();
-        match self.go_on(key, sealed, State::Live, value).await {
+        match self.go_on(key, sealed, RecordState::Live, value).await {
             Ok(_) => Err(Refusal::NotEmpty),
             Err(Refusal::PreconditionFailed) => self.heed_faster::<T>(key, sealed).await,
             Err(refusal) => Err(refusal),
@@ -300,7 +302,7 @@ impl Objects {
         &self,
         key: &RecordKey,
         from: &Record,
-        state: State,
+        state: RecordState,
         value: Value,
     ) -> BrokerResult<Arc<Record>> {
         let changed = self.decide(key, from, state, value).await;
@@ -313,7 +315,7 @@ impl Objects {
         &self,
         key: &RecordKey,
         from: &Record,
-        state: State,
+        state: RecordState,
         value: Value,
     ) -> BrokerResult<Arc<Record>> {
         let changed = self.decide(key, from, state, value).await;
@@ -327,7 +329,7 @@ impl Objects {
         &self,
         key: &RecordKey,
         from: &Record,
-        state: State,
+        state: RecordState,
         value: Value,
     ) -> Result<Arc<Record>, ChangeError> {
         let draft = Draft { generation: from.generation, state, value };
@@ -385,7 +387,7 @@ impl Objects {
         for generation in dropped {
             match self.catalog.stream_by_generation(generation) {
                 // Not freed yet: the record, not this list, decides when the data is dropped.
-                Some((_, record)) if record.state == State::Sealed => {
+                Some((_, record)) if record.state == RecordState::Sealed => {
                     let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
                     dropped.insert(generation);
                     continue;
@@ -453,7 +455,7 @@ impl Objects {
             return false;
         }
         self.catalog.get(&key_of_seal(&seal.name)).is_some_and(|record| {
-            let gone = record.state == State::Free || record.generation != generation;
+            let gone = record.state == RecordState::Free || record.generation != generation;
             gone && record.version > seal.record_version
         })
     }

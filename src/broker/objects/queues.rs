@@ -12,7 +12,7 @@ use crate::broker::records::Step;
 use crate::broker::{BrokerResult, Caller, Entry, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{
-    Ending, Kind, Queue, QueueConfig, Record, RecordKey, Right, State, Value,
+    Ending, Kind, Queue, QueueConfig, Record, RecordKey, RecordState, Right, Value,
 };
 use crate::replication::replica::stream_cell::Side;
 use crate::security::DataKey;
@@ -122,7 +122,11 @@ impl Objects {
             let (latest, queue) = live::<Queue>(latest)?;
             self.access.require(by, queue, Right::Manage)?;
             let value = Value::Queue(Queue { purges: queue.purges + 1, ..queue.clone() });
-            Ok(Step::Write(Draft { generation: latest.generation, state: State::Live, value }))
+            Ok(Step::Write(Draft {
+                generation: latest.generation,
+                state: RecordState::Live,
+                value,
+            }))
         };
         self.records.alter(&key, rule).await?;
         self.records.await_known(&key).await
@@ -202,7 +206,7 @@ impl Objects {
             updated_ms: now_ms,
             purges: 0,
         };
-        Ok(Draft { generation, state: State::Live, value: Value::Queue(queue) })
+        Ok(Draft { generation, state: RecordState::Live, value: Value::Queue(queue) })
     }
 }
 

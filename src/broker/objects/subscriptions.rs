@@ -23,7 +23,7 @@ use crate::broker::{
 };
 use crate::metadata::Draft;
 use crate::protocol::record::{
-    Ending, Filter, Kind, Phase, Record, RecordKey, Right, Start, State, Subscription,
+    Ending, Filter, Kind, Phase, Record, RecordKey, RecordState, Right, Start, Subscription,
     SubscriptionConfig, Target, Topic, Value,
 };
 use crate::replication::quorum::coordinator::StreamRef;
@@ -48,7 +48,7 @@ pub const DEFAULTS: SubscriptionConfig = SubscriptionConfig {
 };
 
 /// A live subscription, its key, and the topic that it reads.
-pub(crate) struct Found {
+pub(crate) struct FoundSubscription {
     /// The topic's record.
     pub(crate) topic: Arc<Record>,
     /// The subscription's key.
@@ -79,7 +79,7 @@ impl Objects {
         related.extend(named_queue(given.dead_letter.as_deref()));
         // A subscription of another creation of the topic is replaced only if that creation is the older one.
         // So the topic is confirmed after the subscription was seen.
-        let in_use = |it: &Arc<Record>| (it.state != State::Free).then_some(it.generation);
+        let in_use = |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
         let seen = self.catalog.get(&key).as_ref().and_then(in_use);
         if seen.is_some() {
             self.records.confirm(&topic_key).await?;
@@ -154,9 +154,9 @@ impl Objects {
         let mut found = Vec::new();
         for (key, record) in self.catalog.subscriptions_of(topic_record.generation) {
             let name = name_of(&key).split_off(topic.len() + 1);
-            let read = Found { topic: Arc::clone(&topic_record), key, record };
+            let read = FoundSubscription { topic: Arc::clone(&topic_record), key, record };
             let wanted = after.as_ref().is_none_or(|after| name.as_bytes() > after.as_slice())
-                && read.record.state == State::Live
+                && read.record.state == RecordState::Live
                 && self.require_seen(by, &read).is_ok();
             if wanted {
                 found.push(entry(&name, read.record)?);
@@ -183,7 +183,7 @@ impl Objects {
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Subscription>> {
         change.check()?;
-        let admit = |found: &Found| {
+        let admit = |found: &FoundSubscription| {
             self.require_creator(by, &found.record)?;
             check_if_match(if_match, &found.record)
         };
@@ -205,7 +205,7 @@ impl Objects {
             }
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
-            Ok(Step::Write(draft(latest.generation, State::Live, next)))
+            Ok(Step::Write(draft(latest.generation, RecordState::Live, next)))
         };
         let related = named_queue(change.dead_letter.as_deref());
         let record = self.records.alter_with(&found.key, related.as_slice(), rule).await?;
@@ -230,7 +230,7 @@ impl Objects {
         name: &str,
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
-        let admit = |found: &Found| {
+        let admit = |found: &FoundSubscription| {
             self.require_seen(by, found)?;
             check_if_match(if_match, &found.record)
         };
@@ -239,7 +239,7 @@ impl Objects {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
             check_if_match(if_match, latest)?;
-            Ok(Step::Write(draft(generation, State::Sealed, subscription.clone())))
+            Ok(Step::Write(draft(generation, RecordState::Sealed, subscription.clone())))
         };
         let sealed = self.records.alter(&found.key, rule).await?;
         self.stop_reading(&found.key, &sealed).await?;
@@ -288,19 +288,22 @@ impl Objects {
         &self,
         topic: &str,
         name: &str,
-        admit: impl Fn(&Found) -> BrokerResult<()> + Sync,
-    ) -> BrokerResult<Found> {
+        admit: impl Fn(&FoundSubscription) -> BrokerResult<()> + Sync,
+    ) -> BrokerResult<FoundSubscription> {
         let keys = subscription_keys(topic, name)?;
         let judge = || self.known_subscription(&keys).and_then(|it| admit(&it).map(|()| it));
         self.records.look_up(&keys, judge).await
     }
 
     /// A live subscription by this node's copies of its topic's record and its own.
-    pub(crate) fn known_subscription(&self, [topic, key]: &[RecordKey; 2]) -> BrokerResult<Found> {
+    pub(crate) fn known_subscription(
+        &self,
+        [topic, key]: &[RecordKey; 2],
+    ) -> BrokerResult<FoundSubscription> {
         let topic = self.catalog.live(topic).ok_or(Refusal::TopicNotFound)?;
         let record = self.catalog.live(key).filter(|it| reads(it, &topic));
         let record = record.ok_or(Refusal::SubscriptionNotFound)?;
-        Ok(Found { topic, key: key.clone(), record })
+        Ok(FoundSubscription { topic, key: key.clone(), record })
     }
 
     /// Checks that an existing subscription has the settings that the caller asks for.
@@ -355,7 +358,7 @@ impl Objects {
             created_ms: now_ms,
             updated_ms: now_ms,
         };
-        Ok(draft(Generation::random(&*self.rng), State::Live, subscription))
+        Ok(draft(Generation::random(&*self.rng), RecordState::Live, subscription))
     }
 
     /// The queue that a new subscription delivers into. It is named by its generation, so a later queue of
@@ -390,7 +393,7 @@ impl Objects {
 
     /// The creator may see and delete its own subscriptions, the topic's owner all of them. An API key
     /// needs the scope `subscribe` for the former and `manage` for the latter.
-    fn require_seen(&self, by: &Caller, found: &Found) -> BrokerResult<()> {
+    fn require_seen(&self, by: &Caller, found: &FoundSubscription) -> BrokerResult<()> {
         let subscription = found.record.subscription().ok_or(Refusal::SubscriptionNotFound)?;
         let topic = found.topic.topic().ok_or(Refusal::TopicNotFound)?;
         if self.access.may_act_for(by, topic.owner) && require_scope(by, Right::Manage).is_ok() {
@@ -426,7 +429,7 @@ fn reads(record: &Record, topic: &Record) -> bool {
     matches!(&record.value, Value::Subscription(it) if it.topic == topic.generation)
 }
 
-fn draft(generation: Generation, state: State, subscription: Subscription) -> Draft {
+fn draft(generation: Generation, state: RecordState, subscription: Subscription) -> Draft {
     Draft { generation, state, value: Value::Subscription(subscription) }
 }
 

@@ -13,7 +13,7 @@ use crate::broker::records::Step;
 use crate::broker::{BrokerResult, Caller, Entry, Messages, Page, Refusal, check_if_match};
 use crate::metadata::Draft;
 use crate::protocol::record::{
-    Ending, Grant, Grantee, Record, Right, State, Topic, TopicConfig, Value,
+    Ending, Grant, Grantee, Record, RecordState, Right, Topic, TopicConfig, Value,
 };
 use crate::security::DataKey;
 use std::sync::Arc;
@@ -159,7 +159,7 @@ impl Objects {
     #[must_use]
     pub fn count_subscriptions(&self, topic: &Record) -> usize {
         let all = self.catalog.subscriptions_of(topic.generation);
-        all.iter().filter(|(_, record)| record.state == State::Live).count()
+        all.iter().filter(|(_, record)| record.state == RecordState::Live).count()
     }
 
     fn new_topic(&self, by: &Caller, given: &TopicChange, open: &[Right]) -> BrokerResult<Draft> {
@@ -184,7 +184,7 @@ impl Objects {
             created_ms: now_ms,
             updated_ms: now_ms,
         };
-        Ok(Draft { generation, state: State::Live, value: Value::Topic(topic) })
+        Ok(Draft { generation, state: RecordState::Live, value: Value::Topic(topic) })
     }
 }
 

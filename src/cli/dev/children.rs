@@ -14,7 +14,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use tokio::sync::mpsc;
 
 /// Something happened to a node; `at` is its place in the list.
-pub(super) enum News {
+pub(super) enum ChildEvent {
     /// It serves clients there.
     Serves { at: usize, url: String },
     /// It has ended.
@@ -23,11 +23,11 @@ pub(super) enum News {
 
 /// The nodes that run.
 pub(super) struct Children {
-    running: BTreeMap<usize, Running>,
-    news: mpsc::Receiver<News>,
+    running: BTreeMap<usize, ChildNode>,
+    news: mpsc::Receiver<ChildEvent>,
 }
 
-struct Running {
+struct ChildNode {
     pid: Option<Pid>,
     /// The node ends when this is closed: by us, or because we are gone.
     stdin: Option<ChildStdin>,
@@ -45,7 +45,7 @@ impl Children {
             let mut child = start(binary, node).with_context(|| node.name.clone())?;
             let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
             let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
-            running.insert(at, Running { pid, stdin });
+            running.insert(at, ChildNode { pid, stdin });
             watch(at, child, stdout, &tell);
         }
         Ok(Self { running, news })
@@ -57,10 +57,10 @@ impl Children {
     }
 
     /// What happens next. Waits for ever when nothing does.
-    pub(super) async fn next(&mut self) -> News {
+    pub(super) async fn next(&mut self) -> ChildEvent {
         match self.news.recv().await {
             Some(news) => {
-                if let News::Ended { at, .. } = &news {
+                if let ChildEvent::Ended { at, .. } = &news {
                     self.running.remove(at);
                 }
                 news
@@ -107,13 +107,18 @@ fn start(binary: &Path, node: &NodeFolder) -> anyhow::Result<Child> {
 }
 
 /// Reads what a node says, and waits for its end.
-fn watch(at: usize, mut child: Child, stdout: Option<ChildStdout>, tell: &mpsc::Sender<News>) {
+fn watch(
+    at: usize,
+    mut child: Child,
+    stdout: Option<ChildStdout>,
+    tell: &mpsc::Sender<ChildEvent>,
+) {
     let tells = tell.clone();
     SystemSpawn.blocking(Box::new(move || {
         let Some(stdout) = stdout else { return };
         let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
         if let Some(url) = lines.find_map(|line| serve::url_in(&line)) {
-            let _ = tells.blocking_send(News::Serves { at, url });
+            let _ = tells.blocking_send(ChildEvent::Serves { at, url });
         }
         // To the end, so that the node never writes into a closed pipe.
         lines.for_each(drop);
@@ -121,6 +126,6 @@ fn watch(at: usize, mut child: Child, stdout: Option<ChildStdout>, tell: &mpsc::
     let tells = tell.clone();
     SystemSpawn.blocking(Box::new(move || {
         let how = child.wait().map_or_else(|error| error.to_string(), |status| status.to_string());
-        let _ = tells.blocking_send(News::Ended { at, how });
+        let _ = tells.blocking_send(ChildEvent::Ended { at, how });
     }));
 }

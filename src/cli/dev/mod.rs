@@ -8,7 +8,7 @@ mod folders;
 use super::{Ends, FAILURE, serve};
 use crate::node::folder;
 use anyhow::{Context as _, anyhow};
-use children::{Children, News};
+use children::{ChildEvent, Children};
 use clap::Args;
 use folders::NodeFolder;
 use std::path::{Path, PathBuf};
@@ -67,18 +67,18 @@ async fn run(dir: &Path, nodes: &[NodeFolder]) -> Result<(), Ends> {
             () = serve::asked(&mut terminate, &mut interrupt) => break None,
         };
         match news {
-            News::Serves { at, url } => {
+            ChildEvent::Serves { at, url } => {
                 nodes[at].url.set(url).unwrap_or_default();
                 waiting -= 1;
                 if waiting == 0 {
                     say(&welcome(dir, nodes))?;
                 }
             }
-            News::Ended { at, how } if waiting > 0 => {
+            ChildEvent::Ended { at, how } if waiting > 0 => {
                 let (name, log) = (&nodes[at].name, nodes[at].log().display().to_string());
                 break Some(anyhow!("{name} ended before all were ready ({how}); see {log}"));
             }
-            News::Ended { at, how } => {
+            ChildEvent::Ended { at, how } => {
                 say(&died(&binary, &nodes[at], &how))?;
                 if children.running() == 0 {
                     break Some(anyhow!("no node that was started here runs any more"));

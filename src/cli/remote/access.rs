@@ -62,7 +62,7 @@ pub(super) struct AccessFlags {
 
 /// What it takes to ask.
 #[derive(Clone)]
-pub(super) struct Access {
+pub(super) struct RemoteAccess {
     /// At least one.
     pub endpoints: Vec<Endpoint>,
     /// The certificate to trust, as PEM; `None`: those that the system trusts.
@@ -101,7 +101,7 @@ impl AccessFlags {
     }
 
     /// What it takes to ask as who is logged in, or by the token given.
-    pub(super) fn access(&self) -> anyhow::Result<Access> {
+    pub(super) fn access(&self) -> anyhow::Result<RemoteAccess> {
         let said = self.said()?;
         // A script that says all has no use for a profile, nor for what is wrong with it.
         let whole = !said.endpoints.is_empty() && said.ca.is_some() && said.token.is_some();
@@ -110,7 +110,7 @@ impl AccessFlags {
     }
 
     /// What it takes to log in. Whoever names a node begins anew; else the last login's are asked.
-    pub(super) fn access_for_login(&self) -> anyhow::Result<Access> {
+    pub(super) fn access_for_login(&self) -> anyhow::Result<RemoteAccess> {
         let said = self.said()?;
         let profile =
             if said.endpoints.is_empty() { Profile::read(&self.profile()?)? } else { None };
@@ -122,18 +122,18 @@ impl AccessFlags {
             |it: &&Profile| is_on_this_machine(it) && local.is_some() && local != it.ca;
         if let (Some(old), None) = (profile.as_ref().filter(is_outdated), &said.ca) {
             let (endpoints, username) = (old.endpoints.clone(), Some(old.username.clone()));
-            return Ok(Access { endpoints, ca: local, username, token: None });
+            return Ok(RemoteAccess { endpoints, ca: local, username, token: None });
         }
-        Ok(Access { token: None, ..choose(said, profile)? })
+        Ok(RemoteAccess { token: None, ..choose(said, profile)? })
     }
 }
 
-fn choose(said: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Access> {
+fn choose(said: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
     let is_chosen = !said.endpoints.is_empty();
     let Some(profile) = profile else {
         let endpoints = if is_chosen { said.endpoints } else { vec![Endpoint::parse(LOCAL)?] };
         let ca = said.ca.map_or_else(local_ca, |ca| Ok(Some(ca)))?;
-        return Ok(Access { endpoints, ca, username: None, token: said.token });
+        return Ok(RemoteAccess { endpoints, ca, username: None, token: said.token });
     };
     let endpoints = if is_chosen { said.endpoints } else { profile.endpoints.clone() };
     let ca = said.ca.or_else(|| profile.ca.clone());
@@ -145,7 +145,7 @@ fn choose(said: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Acces
         Some(token) => (None, Some(token)),
         None => (Some(profile.username), is_theirs.then_some(profile.token)),
     };
-    Ok(Access { endpoints, ca, username, token })
+    Ok(RemoteAccess { endpoints, ca, username, token })
 }
 
 /// The certificates of the brokers that were started in this folder.

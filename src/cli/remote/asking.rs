@@ -2,7 +2,7 @@
 
 use super::super::serve::print;
 use super::super::{Ends, FAILURE};
-use super::access::{Access, Output, system_ca};
+use super::access::{Output, RemoteAccess, system_ca};
 use super::names;
 use crate::base::rng::{Rng, SystemRng};
 use crate::base::seams::{SystemNet, SystemSpawn};
@@ -24,7 +24,7 @@ const ROUNDS_MAX: u32 = 3;
 const BYTES_PER_SECOND: usize = 256 << 10;
 
 /// The broker, through any of its nodes.
-pub(super) struct Broker {
+pub(super) struct RemoteBroker {
     connection: Connection,
     endpoints: usize,
     username: Option<String>,
@@ -159,9 +159,9 @@ impl From<Failed> for Ends {
     }
 }
 
-impl Broker {
-    pub(super) fn new(access: Access, output: Output) -> anyhow::Result<Self> {
-        let Access { endpoints, ca, username, token, .. } = access;
+impl RemoteBroker {
+    pub(super) fn new(access: RemoteAccess, output: Output) -> anyhow::Result<Self> {
+        let RemoteAccess { endpoints, ca, username, token, .. } = access;
         let ca = ca.map_or_else(system_ca, Ok)?;
         let count = endpoints.len();
         let client =

@@ -2,8 +2,8 @@
 
 use super::super::Ends;
 use super::super::recovering::RecoverFlags;
-use super::asking::Broker;
-use super::order::Order;
+use super::asking::RemoteBroker;
+use super::order::CliRequest;
 use super::table::{Column, plain, table};
 use super::words::id;
 use crate::base::limits::WEIGHT_MAX;
@@ -155,7 +155,7 @@ fn weight(text: &str) -> Result<u8, String> {
 
 impl ChangeVerb {
     /// The request.
-    pub(super) fn order(self) -> Order {
+    pub(super) fn order(self) -> CliRequest {
         let body = match self {
             Self::Replace(ReplaceFlags { node, new_node, terms }) => json!({
                 "kind": "replace", "node": node, "new_node": new_node,
@@ -173,7 +173,7 @@ impl ChangeVerb {
             }
         };
         let path = "/v1/cluster/layout/changes".to_owned();
-        Order::new(Method::POST, path, |_, change| told(change)).with(body).repeatable(true)
+        CliRequest::new(Method::POST, path, |_, change| told(change)).with(body).repeatable(true)
     }
 }
 
@@ -205,7 +205,7 @@ fn told(change: &Value) -> String {
 }
 
 /// Where nobody can be logged in any more, a node still says why it is not ready.
-async fn who_is_away(broker: &mut Broker, why: Ends) -> Ends {
+async fn who_is_away(broker: &mut RemoteBroker, why: Ends) -> Ends {
     let call = Call::new(Method::GET, "/readyz", Bytes::new());
     match broker.ask(&call, true, Duration::ZERO).await {
         Err(failed) if failed.code() == "not-ready" => {
@@ -216,8 +216,8 @@ async fn who_is_away(broker: &mut Broker, why: Ends) -> Ends {
 }
 
 /// `tertulia cluster status`.
-pub(super) async fn status(broker: &mut Broker) -> Result<(), Ends> {
-    let order = Order::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
+pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), Ends> {
+    let order = CliRequest::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
         let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);
         table(MEMBER_COLUMNS, members)
     });

@@ -1,6 +1,6 @@
 //! Who may do what with a queue or a topic.
 
-use super::order::Order;
+use super::order::CliRequest;
 use super::table::Column;
 use super::words::{grantee, name};
 use clap::{Subcommand, ValueEnum};
@@ -58,18 +58,20 @@ pub(super) enum GrantVerb {
 
 impl GrantVerb {
     /// `kind`: `queues` or `topics`.
-    pub(super) fn order(self, kind: &str) -> Order {
+    pub(super) fn order(self, kind: &str) -> CliRequest {
         match self {
             Self::Grant { name, user, rights } => {
                 let words = format!("{user} may use {name}");
                 let path = format!("/v1/{kind}/{name}/grants/{user}");
-                Order::done(Method::PUT, path, words).with(json!({ "rights": rights }))
+                CliRequest::done(Method::PUT, path, words).with(json!({ "rights": rights }))
             }
             Self::Revoke { name, user } => {
                 let words = format!("{user} has no grant on {name} any more");
-                Order::done(Method::DELETE, format!("/v1/{kind}/{name}/grants/{user}"), words)
+                CliRequest::done(Method::DELETE, format!("/v1/{kind}/{name}/grants/{user}"), words)
             }
-            Self::Grants { name } => Order::list(&format!("/v1/{kind}/{name}/grants"), COLUMNS),
+            Self::Grants { name } => {
+                CliRequest::list(&format!("/v1/{kind}/{name}/grants"), COLUMNS)
+            }
         }
     }
 }

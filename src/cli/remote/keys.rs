@@ -1,7 +1,7 @@
 //! `tertulia key`: credentials for programs.
 
 use super::grants::Right;
-use super::order::Order;
+use super::order::CliRequest;
 use super::table::Column;
 use super::words::{id, seconds};
 use crate::base::clock::{Clock as _, SystemClock};
@@ -46,7 +46,7 @@ pub(super) enum KeyVerb {
 }
 
 impl KeyVerb {
-    pub(super) fn order(self) -> anyhow::Result<Order> {
+    pub(super) fn order(self) -> anyhow::Result<CliRequest> {
         Ok(match self {
             Self::Create { name, scopes, expires_in } => {
                 let mut body = json!({ "name": name });
@@ -56,13 +56,14 @@ impl KeyVerb {
                 if let Some(seconds) = expires_in {
                     body["expires_at"] = json!(time_in(seconds)?);
                 }
-                Order::make("/v1/api-keys", FIELDS, body)
+                CliRequest::make("/v1/api-keys", FIELDS, body)
             }
-            Self::List => Order::list("/v1/api-keys", COLUMNS),
+            Self::List => CliRequest::list("/v1/api-keys", COLUMNS),
             Self::Delete { id } => {
                 let words = format!("the API key {id} is deleted");
                 // No other key ever has this id.
-                Order::done(Method::DELETE, format!("/v1/api-keys/{id}"), words).repeatable(true)
+                CliRequest::done(Method::DELETE, format!("/v1/api-keys/{id}"), words)
+                    .repeatable(true)
             }
         })
     }

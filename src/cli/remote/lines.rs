@@ -1,7 +1,7 @@
 //! `tertulia send --lines` and `--json-lines`: each line is a message, and many go in one request.
 
 use super::super::Ends;
-use super::asking::Broker;
+use super::asking::RemoteBroker;
 use super::progress::ProgressBar;
 use super::sending::{body_of, fresh_key, post};
 use crate::base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
@@ -33,7 +33,7 @@ type Numbered = (u64, Value);
 
 /// The lines that were sent so far.
 struct LineSender<'a> {
-    broker: &'a mut Broker,
+    broker: &'a mut RemoteBroker,
     path: &'a str,
     bar: ProgressBar,
     stored: u64,
@@ -42,7 +42,7 @@ struct LineSender<'a> {
 
 /// Sends the lines of a file, or of standard input. Empty lines are left out.
 pub(super) async fn send(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     path: &str,
     file: Option<&Path>,
     format: LineFormat,

@@ -3,8 +3,8 @@
 use super::super::secrets::{secret_in, typed};
 use super::super::serve::print;
 use super::super::{Ends, USAGE};
-use super::access::{Access, AccessFlags, Output, PASSWORD_VARIABLE};
-use super::asking::Broker;
+use super::access::{AccessFlags, Output, PASSWORD_VARIABLE, RemoteAccess};
+use super::asking::RemoteBroker;
 use super::profile::Profile;
 use super::words::{name, seconds};
 use crate::client::{Call, Endpoint};
@@ -49,7 +49,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     let found = access.access_for_login()?;
     let name = flags.name.or_else(|| found.username.clone());
     let name = name.ok_or_else(|| Ends::with(USAGE, anyhow!("who are you? Give a name")))?;
-    let mut broker = Broker::new(found.clone(), access.output)?;
+    let mut broker = RemoteBroker::new(found.clone(), access.output)?;
     let file = flags.password_file.as_deref();
     let password = match secret_in(file, PASSWORD_VARIABLE)? {
         Some(password) => password,
@@ -68,7 +68,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     let token = Zeroizing::new(token);
     broker.authorize(&token)?;
     let node = broker.endpoint().clone();
-    let Access { mut endpoints, ca, .. } = found;
+    let RemoteAccess { mut endpoints, ca, .. } = found;
     add_others(&mut broker, &mut endpoints).await;
     Profile { endpoints, ca, username: name, token }.write(&path)?;
     if let Some(fields) = session.as_object_mut() {
@@ -84,7 +84,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
 
 /// Adds the cluster's other nodes, as the node that answers knows them. Where that fails, all works
 /// as long as one of the known ones does.
-async fn add_others(broker: &mut Broker, endpoints: &mut Vec<Endpoint>) {
+async fn add_others(broker: &mut RemoteBroker, endpoints: &mut Vec<Endpoint>) {
     let Ok((_, cluster)) = broker.ask_json(Method::GET, "/v1/cluster", None, true).await else {
         return;
     };
@@ -116,13 +116,13 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), Ends> {
 }
 
 async fn end_session(access: &AccessFlags, profile: &Profile) -> Result<(), Ends> {
-    let own = Access {
+    let own = RemoteAccess {
         endpoints: profile.endpoints.clone(),
         ca: profile.ca.clone(),
         username: None,
         token: Some(profile.token.clone()),
     };
-    let mut broker = Broker::new(own, access.output)?;
+    let mut broker = RemoteBroker::new(own, access.output)?;
     let call = Call::new(Method::DELETE, "/v1/sessions/current", Bytes::new());
     match broker.ask(&call, true, Duration::ZERO).await {
         Ok(_) => Ok(()),

@@ -1,6 +1,6 @@
 //! `tertulia browse`, `purge` and `reschedule`: what an operator looks at and mends.
 
-use super::order::{Order, Sure};
+use super::order::{CliRequest, Sure};
 use super::receiving::described;
 use super::table::{Column, plain, table};
 use super::words::{Source, id, name, seconds};
@@ -21,7 +21,7 @@ const BODY_CHARS: usize = 60;
 
 /// What a message is up to.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum State {
+enum StateFlag {
     /// It may be received
     Ready,
     /// Somebody has received it
@@ -47,29 +47,29 @@ pub(super) struct BrowseFlags {
     message: Option<String>,
     /// Only these
     #[arg(long, value_enum, conflicts_with = "message")]
-    state: Option<State>,
+    state: Option<StateFlag>,
     /// Messages at most, the next to be received first
     #[arg(long, value_name = "N", default_value_t = 20, conflicts_with = "message")]
     max: u32,
 }
 
 impl BrowseFlags {
-    pub(super) fn order(self) -> Order {
+    pub(super) fn order(self) -> CliRequest {
         if let Some(id) = self.message {
             let path = self.source.path(&format!("messages/{id}"));
-            return Order::new(Method::GET, path, |_, message| {
+            return CliRequest::new(Method::GET, path, |_, message| {
                 format!("{}{}\n", described(message, false), plain(&message["explanation"]))
             });
         }
         let state = match self.state {
             None => "",
-            Some(State::Ready) => "&state=ready",
-            Some(State::Leased) => "&state=leased",
-            Some(State::Delayed) => "&state=delayed",
-            Some(State::Dead) => "&state=dead",
+            Some(StateFlag::Ready) => "&state=ready",
+            Some(StateFlag::Leased) => "&state=leased",
+            Some(StateFlag::Delayed) => "&state=delayed",
+            Some(StateFlag::Dead) => "&state=dead",
         };
         let path = self.source.path(&format!("messages?include=body&limit={}{state}", self.max));
-        Order::new(Method::GET, path, |_, page| {
+        CliRequest::new(Method::GET, path, |_, page| {
             let items = page["items"].as_array().map_or(&[][..], Vec::as_slice);
             let mut text = table(MESSAGE_COLUMNS, &items.iter().map(brief).collect::<Vec<_>>());
             if !page["next_cursor"].is_null() {
@@ -103,8 +103,8 @@ pub(super) struct PurgeFlags {
 }
 
 impl PurgeFlags {
-    pub(super) fn order(self) -> Order {
-        Order::new(Method::DELETE, self.source.path("messages"), |_, purged| {
+    pub(super) fn order(self) -> CliRequest {
+        CliRequest::new(Method::DELETE, self.source.path("messages"), |_, purged| {
             let about = if purged["approximate"] == true { "about " } else { "" };
             format!("deleted {about}{} messages\n", purged["purged_count"])
         })
@@ -126,11 +126,11 @@ pub(super) struct RescheduleFlags {
 }
 
 impl RescheduleFlags {
-    pub(super) fn order(self) -> Order {
+    pub(super) fn order(self) -> CliRequest {
         let path = format!("/v1/queues/{}/messages/{}", self.queue, self.id);
         let show = |_, moved: &Value| {
             format!("it is due at {}, as {}\n", plain(&moved["ready_at"]), plain(&moved["id"]))
         };
-        Order::new(Method::PATCH, path, show).with(json!({ "delay_seconds": self.delay }))
+        CliRequest::new(Method::PATCH, path, show).with(json!({ "delay_seconds": self.delay }))
     }
 }

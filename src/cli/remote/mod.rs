@@ -31,7 +31,7 @@ mod words;
 
 use super::{Ends, FAILURE, recovering};
 use access::AccessFlags;
-use asking::Broker;
+use asking::RemoteBroker;
 use clap::{Args, Subcommand};
 use cluster::ClusterVerb;
 
@@ -127,7 +127,7 @@ pub(super) fn run(verb: RemoteVerb) -> Result<(), Ends> {
 }
 
 async fn carry_out(verb: RemoteVerb) -> Result<(), Ends> {
-    let broker = |access: &AccessFlags| Broker::new(access.access()?, access.output);
+    let broker = |access: &AccessFlags| RemoteBroker::new(access.access()?, access.output);
     let (order, access) = match verb {
         RemoteVerb::Login(asks) => return login::login(asks.what, &asks.access).await,
         RemoteVerb::Logout(asks) => return login::logout(&asks.access).await,

@@ -2,7 +2,7 @@
 
 use super::super::Ends;
 use super::super::serve::print;
-use super::asking::Broker;
+use super::asking::RemoteBroker;
 use crate::client::Call;
 use bytes::Bytes;
 use clap::Args;
@@ -54,7 +54,7 @@ pub(super) struct NamesFlags {
 }
 
 /// `tertulia names`: prints the names that may come next on a command line.
-pub(super) async fn complete(broker: &mut Broker, flags: NamesFlags) -> Result<(), Ends> {
+pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Result<(), Ends> {
     let before: Vec<&str> = flags.before.iter().map(String::as_str).collect();
     let kind = match before[..] {
         ["queue" | "topic", "create" | "list"] => return Ok(()),
@@ -79,7 +79,7 @@ pub(super) async fn complete(broker: &mut Broker, flags: NamesFlags) -> Result<(
 }
 
 /// Says which queue or topic a request to `path` did not find, and which one was probably meant.
-pub(super) async fn hint(broker: &mut Broker, code: &str, path: &str) -> Option<String> {
+pub(super) async fn hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Option<String> {
     let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
     let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
     let names = list(broker, &format!("{kind}s"), "").await;
@@ -91,7 +91,7 @@ pub(super) async fn hint(broker: &mut Broker, code: &str, path: &str) -> Option<
 }
 
 /// The first page of the names that begin so; none if the broker does not tell.
-async fn list(broker: &mut Broker, kind: &str, prefix: &str) -> Vec<String> {
+async fn list(broker: &mut RemoteBroker, kind: &str, prefix: &str) -> Vec<String> {
     let path = format!("/v1/{kind}?limit=500&prefix={prefix}");
     let answer =
         broker.ask(&Call::new(Method::GET, &path, Bytes::new()), true, Duration::ZERO).await;

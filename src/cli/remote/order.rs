@@ -1,7 +1,7 @@
 //! Most verbs are one request, and a way to tell its answer.
 
 use super::super::Ends;
-use super::asking::Broker;
+use super::asking::RemoteBroker;
 use super::table::{Column, record, table};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ const PAGE: usize = 100;
 type Show = Box<dyn Fn(u16, &Value) -> String>;
 
 /// One request, and how its answer is told.
-pub(super) struct Order {
+pub(super) struct CliRequest {
     method: Method,
     path: String,
     body: Option<Value>,
@@ -47,7 +47,7 @@ fn confirm(question: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Order {
+impl CliRequest {
     /// A request whose answer, by its status, is told by `show`.
     pub(super) fn new(
         method: Method,
@@ -118,7 +118,7 @@ impl Order {
     }
 
     /// Asks, and prints the answer; returns it.
-    pub(super) async fn carry_out(self, broker: &mut Broker) -> Result<Value, Ends> {
+    pub(super) async fn carry_out(self, broker: &mut RemoteBroker) -> Result<Value, Ends> {
         let Self { method, path, body, repeatable, is_list, show, question } = self;
         question.as_deref().map_or(Ok(()), confirm)?;
         let ask = broker.ask_json(method, &path, body.as_ref(), repeatable);
@@ -132,7 +132,7 @@ impl Order {
 }
 
 /// The items of this page and of all after it.
-async fn whole_list(broker: &mut Broker, path: &str, first: Value) -> Result<Value, Ends> {
+async fn whole_list(broker: &mut RemoteBroker, path: &str, first: Value) -> Result<Value, Ends> {
     let (mut items, mut page) = (Vec::new(), first);
     loop {
         if let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) {
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn what_may_have_been_made_anew_is_not_deleted_twice() {
-        let order = |method| Order::done(method, String::new(), String::new());
+        let order = |method| CliRequest::done(method, String::new(), String::new());
         assert!(!order(Method::DELETE).repeatable && !order(Method::POST).repeatable);
         assert!(order(Method::PUT).repeatable && order(Method::GET).repeatable);
     }

@@ -1,8 +1,8 @@
 //! `tertulia queue`.
 
 use super::grants::GrantVerb;
-use super::order::{Order, Sure};
-use super::settings::{Delivery, Keeping, Listed};
+use super::order::{CliRequest, Sure};
+use super::settings::{DeliveryFlags, Keeping, Listed};
 use super::table::Column;
 use super::words::{body, name, seconds};
 use clap::{Args, Subcommand, ValueEnum};
@@ -46,7 +46,7 @@ enum Ordering {
 pub(super) struct QueueSettings {
     #[command(flatten)]
     #[serde(flatten)]
-    delivery: Delivery,
+    delivery: DeliveryFlags,
     /// How long a message waits before it may be received [default: 0s]
     #[arg(long = "delay", value_name = "TIME", value_parser = seconds)]
     delay_seconds: Option<i32>,
@@ -122,17 +122,17 @@ pub(super) enum QueueVerb {
 }
 
 impl QueueVerb {
-    pub(super) fn order(self) -> Order {
+    pub(super) fn order(self) -> CliRequest {
         let at = |name: &str| format!("/v1/queues/{name}");
         match self {
             Self::Create { name, settings } => {
-                Order::create(at(&name), format!("the queue {name}"), body(&settings))
+                CliRequest::create(at(&name), format!("the queue {name}"), body(&settings))
             }
             Self::List(listed) => listed.order("queues", COLUMNS),
-            Self::Show { name } => Order::show(at(&name), FIELDS),
+            Self::Show { name } => CliRequest::show(at(&name), FIELDS),
             Self::Update { name, settings } => {
                 let words = format!("the queue {name} is changed");
-                Order::done(Method::PATCH, at(&name), words).with(body(&settings))
+                CliRequest::done(Method::PATCH, at(&name), words).with(body(&settings))
             }
             Self::Delete { name, messages, sure } => {
                 let (mode, words) = match messages {
@@ -141,7 +141,8 @@ impl QueueVerb {
                     Messages::Refuse => ("refuse", "was empty and is deleted"),
                 };
                 let path = format!("{}?messages={mode}", at(&name));
-                let order = Order::done(Method::DELETE, path, format!("the queue {name} {words}"));
+                let order =
+                    CliRequest::done(Method::DELETE, path, format!("the queue {name} {words}"));
                 match messages {
                     Messages::Discard => {
                         order.asking(sure, format!("Delete the queue {name} with its messages?"))

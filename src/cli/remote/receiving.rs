@@ -3,7 +3,7 @@
 use super::super::serve::{asked, print};
 use super::super::{Ends, FAILURE, NOTHING};
 use super::access::Output;
-use super::asking::{Broker, Failed};
+use super::asking::{Failed, RemoteBroker};
 use super::output::{show, show_aside, unread};
 use super::sending::fresh_key;
 use super::settling::{complaint, each, verdicts};
@@ -86,7 +86,7 @@ pub(super) struct ReceiveFlags {
 }
 
 /// `tertulia receive`.
-pub(super) async fn receive(broker: &mut Broker, flags: ReceiveFlags) -> Result<(), Ends> {
+pub(super) async fn receive(broker: &mut RemoteBroker, flags: ReceiveFlags) -> Result<(), Ends> {
     if flags.follow {
         return follow(broker, &flags).await;
     }
@@ -115,7 +115,7 @@ pub(super) async fn receive(broker: &mut Broker, flags: ReceiveFlags) -> Result<
 
 /// Asks for messages. A lost answer is asked for again, under the same key, and costs no lease.
 async fn lease(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     flags: &ReceiveFlags,
     mut wish: Value,
 ) -> Result<Value, Failed> {
@@ -141,7 +141,7 @@ fn receipts(messages: &[Value]) -> Vec<String> {
 /// Prints texts, each of so many messages, and acknowledges those if that is wanted. Messages that nobody has
 /// read are given back.
 async fn hand_over(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     flags: &ReceiveFlags,
     parts: &[(Vec<u8>, usize)],
     receipts: &[String],
@@ -163,7 +163,7 @@ async fn hand_over(
 
 /// Acknowledges what was printed; returns why not all of it is.
 async fn acknowledge(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     source: &Source,
     receipts: &[String],
 ) -> Option<anyhow::Error> {
@@ -176,7 +176,11 @@ async fn acknowledge(
 
 /// Gives messages back as if they had never been handed out. Those that were settled meanwhile are
 /// no matter.
-async fn give_back(broker: &mut Broker, source: &Source, receipts: &[String]) -> Result<(), Ends> {
+async fn give_back(
+    broker: &mut RemoteBroker,
+    source: &Source,
+    receipts: &[String],
+) -> Result<(), Ends> {
     for some in receipts.chunks(limits::SETTLEMENT_BATCH_MAX) {
         let wish = json!({ "release": each(some, &json!({ "outcome": "handed_back" })) });
         verdicts(broker, source, &wish).await?;
@@ -185,7 +189,7 @@ async fn give_back(broker: &mut Broker, source: &Source, receipts: &[String]) ->
 }
 
 /// Receives until it is told to end.
-async fn follow(broker: &mut Broker, flags: &ReceiveFlags) -> Result<(), Ends> {
+async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), Ends> {
     let fails = |error: std::io::Error| Ends::with(FAILURE, error);
     let mut terminate = signal(SignalKind::terminate()).map_err(fails)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(fails)?;
@@ -235,7 +239,7 @@ impl OpenLeases {
 
     async fn go_on(
         &mut self,
-        broker: &mut Broker,
+        broker: &mut RemoteBroker,
         flags: &ReceiveFlags,
         stop: &CancellationToken,
     ) -> Result<(), Ends> {
@@ -285,7 +289,7 @@ impl OpenLeases {
     /// Shows messages. Whoever reads them may be slow: they stay ours meanwhile.
     async fn take(
         &mut self,
-        broker: &mut Broker,
+        broker: &mut RemoteBroker,
         flags: &ReceiveFlags,
         answer: &Value,
         stop: &CancellationToken,
@@ -331,7 +335,7 @@ impl OpenLeases {
     }
 
     /// Extends all leases, and forgets those that are over.
-    async fn extend(&mut self, broker: &mut Broker, flags: &ReceiveFlags) {
+    async fn extend(&mut self, broker: &mut RemoteBroker, flags: &ReceiveFlags) {
         self.due = Instant::now() + self.period();
         if self.receipts.is_empty() {
             return;

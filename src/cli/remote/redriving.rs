@@ -1,7 +1,7 @@
 //! `tertulia redrive`: dead letters go back to where they died, batch after batch.
 
 use super::super::Ends;
-use super::asking::Broker;
+use super::asking::RemoteBroker;
 use super::progress::ProgressBar;
 use super::words::{Source, id};
 use clap::Args;
@@ -38,7 +38,7 @@ pub(super) struct RedriveFlags {
 }
 
 /// `tertulia redrive`.
-pub(super) async fn redrive(broker: &mut Broker, flags: RedriveFlags) -> Result<(), Ends> {
+pub(super) async fn redrive(broker: &mut RemoteBroker, flags: RedriveFlags) -> Result<(), Ends> {
     let (path, bar, began) = (flags.source.path("redrives"), ProgressBar::new(), Instant::now());
     let batch = flags.rate.map_or(BATCH, |rate| rate.div_ceil(10).min(BATCH));
     let (mut moved, mut whole) = (0, flags.max.unwrap_or(u64::MAX));

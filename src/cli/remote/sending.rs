@@ -2,7 +2,7 @@
 //! to be sent.
 
 use super::super::{Ends, USAGE};
-use super::asking::{Broker, Failed};
+use super::asking::{Failed, RemoteBroker};
 use super::lines::LineFormat;
 use super::words::{name, pair, seconds};
 use crate::base::limits;
@@ -85,7 +85,7 @@ pub(super) struct PublishFlags {
 }
 
 /// `tertulia send`.
-pub(super) async fn send(broker: &mut Broker, flags: SendFlags) -> Result<(), Ends> {
+pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<(), Ends> {
     let SendFlags { queue, message } = flags;
     let path = format!("/v1/queues/{queue}/messages");
     // Without a name of its own it is a duplicate only of a try whose answer was lost.
@@ -101,7 +101,7 @@ pub(super) async fn send(broker: &mut Broker, flags: SendFlags) -> Result<(), En
 }
 
 /// `tertulia publish`.
-pub(super) async fn publish(broker: &mut Broker, flags: PublishFlags) -> Result<(), Ends> {
+pub(super) async fn publish(broker: &mut RemoteBroker, flags: PublishFlags) -> Result<(), Ends> {
     let PublishFlags { topic, message } = flags;
     let path = format!("/v1/topics/{topic}/messages");
     store(broker, &path, message, |stored| {
@@ -116,7 +116,7 @@ pub(super) async fn publish(broker: &mut Broker, flags: PublishFlags) -> Result<
 }
 
 async fn store(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     path: &str,
     flags: MessageFlags,
     shown: impl FnOnce(&Value) -> String,
@@ -156,7 +156,7 @@ async fn store(
 
 /// Sends messages under a key. One that the user has not chosen is left out where the queue takes none.
 pub(super) async fn post(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     path: &str,
     messages: &[&Value],
     (key, is_chosen): (&str, bool),

@@ -1,6 +1,6 @@
 //! What queues, topics and subscriptions have in common: how they are listed, and their settings.
 
-use super::order::Order;
+use super::order::CliRequest;
 use super::table::Column;
 use super::words::{name, query, seconds};
 use clap::Args;
@@ -19,10 +19,10 @@ pub(super) struct Listed {
 
 impl Listed {
     /// `kind`: `queues` or `topics`.
-    pub(super) fn order(&self, kind: &str, columns: &'static [Column]) -> Order {
+    pub(super) fn order(&self, kind: &str, columns: &'static [Column]) -> CliRequest {
         let (owner, prefix) = (self.owner.as_deref(), self.prefix.as_deref());
         let said = [("include", Some("stats")), ("owner", owner), ("prefix", prefix)];
-        Order::list(&format!("/v1/{kind}{}", query(&said)), columns)
+        CliRequest::list(&format!("/v1/{kind}{}", query(&said)), columns)
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Keeping {
 
 /// How a queue or a subscription hands its messages out.
 #[derive(Debug, Args, Serialize)]
-pub(super) struct Delivery {
+pub(super) struct DeliveryFlags {
     /// How long a received message is its receiver's [default: 30s]
     #[arg(long = "lease", value_name = "TIME", value_parser = seconds)]
     lease_seconds: Option<i32>,

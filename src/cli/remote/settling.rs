@@ -4,7 +4,7 @@
 //! proxies write into their logs.
 
 use super::super::Ends;
-use super::asking::Broker;
+use super::asking::RemoteBroker;
 use super::words::{Source, seconds};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
@@ -64,13 +64,13 @@ pub(super) struct ExtendFlags {
 }
 
 /// `tertulia ack`.
-pub(super) async fn ack(broker: &mut Broker, flags: AckFlags) -> Result<(), Ends> {
+pub(super) async fn ack(broker: &mut RemoteBroker, flags: AckFlags) -> Result<(), Ends> {
     let (source, receipts) = flags.receipts.read()?;
     settle(broker, &source, json!({ "ack": receipts }), "acknowledged").await
 }
 
 /// `tertulia release`.
-pub(super) async fn release(broker: &mut Broker, flags: ReleaseFlags) -> Result<(), Ends> {
+pub(super) async fn release(broker: &mut RemoteBroker, flags: ReleaseFlags) -> Result<(), Ends> {
     let (source, receipts) = flags.receipts.read()?;
     let outcome = match (flags.poison, flags.failed) {
         (true, _) => "poison",
@@ -88,7 +88,7 @@ pub(super) async fn release(broker: &mut Broker, flags: ReleaseFlags) -> Result<
 }
 
 /// `tertulia extend`.
-pub(super) async fn extend(broker: &mut Broker, flags: ExtendFlags) -> Result<(), Ends> {
+pub(super) async fn extend(broker: &mut RemoteBroker, flags: ExtendFlags) -> Result<(), Ends> {
     let (source, receipts) = flags.receipts.read()?;
     let lease = json!({ "lease_seconds": flags.lease });
     settle(broker, &source, json!({ "extend": each(&receipts, &lease) }), "extended").await
@@ -121,7 +121,7 @@ impl Receipts {
 
 /// Settles, and prints the verdicts. One that is not `done` is a failure.
 async fn settle(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     source: &Source,
     wish: Value,
     done: &'static str,
@@ -139,7 +139,7 @@ async fn settle(
 
 /// The broker's verdict on each receipt. Asked twice it says the same.
 pub(super) async fn verdicts(
-    broker: &mut Broker,
+    broker: &mut RemoteBroker,
     source: &Source,
     wish: &Value,
 ) -> Result<Value, Ends> {

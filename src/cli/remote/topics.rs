@@ -1,8 +1,8 @@
 //! `tertulia topic` and `tertulia subscription`.
 
 use super::grants::GrantVerb;
-use super::order::{Order, Sure};
-use super::settings::{Delivery, Keeping, Listed};
+use super::order::{CliRequest, Sure};
+use super::settings::{DeliveryFlags, Keeping, Listed};
 use super::table::Column;
 use super::words::{body, name, pair};
 use clap::{Args, Subcommand, ValueEnum};
@@ -88,7 +88,7 @@ pub(super) enum TopicVerb {
 }
 
 impl TopicVerb {
-    pub(super) fn order(self) -> Order {
+    pub(super) fn order(self) -> CliRequest {
         let at = |name: &str| format!("/v1/topics/{name}");
         match self {
             Self::Create { name, settings, replicas } => {
@@ -96,16 +96,16 @@ impl TopicVerb {
                 if let Some(replicas) = replicas {
                     body["replicas"] = json!(replicas);
                 }
-                Order::create(at(&name), format!("the topic {name}"), body)
+                CliRequest::create(at(&name), format!("the topic {name}"), body)
             }
             Self::List(listed) => listed.order("topics", TOPIC_COLUMNS),
-            Self::Show { name } => Order::show(at(&name), TOPIC_FIELDS),
+            Self::Show { name } => CliRequest::show(at(&name), TOPIC_FIELDS),
             Self::Update { name, settings } => {
                 let words = format!("the topic {name} is changed");
-                Order::done(Method::PATCH, at(&name), words).with(body(&settings))
+                CliRequest::done(Method::PATCH, at(&name), words).with(body(&settings))
             }
             Self::Delete { name, sure } => {
-                Order::done(Method::DELETE, at(&name), format!("the topic {name} is deleted"))
+                CliRequest::done(Method::DELETE, at(&name), format!("the topic {name} is deleted"))
                     .asking(sure, format!("Delete the topic {name} with its subscriptions?"))
             }
             Self::Grants(verb) => verb.order("topics"),
@@ -139,7 +139,7 @@ pub(super) struct NewSubscription {
     #[arg(long, value_enum)]
     start: Option<Start>,
     #[command(flatten)]
-    settings: Delivery,
+    settings: DeliveryFlags,
 }
 
 #[derive(Debug, Subcommand)]
@@ -172,7 +172,7 @@ pub(super) enum SubscriptionVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        settings: Delivery,
+        settings: DeliveryFlags,
     },
     /// Delete a subscription with what it had not settled
     Delete {
@@ -186,24 +186,24 @@ pub(super) enum SubscriptionVerb {
 }
 
 impl SubscriptionVerb {
-    pub(super) fn order(self) -> Order {
+    pub(super) fn order(self) -> CliRequest {
         let at = |topic: &str, name: &str| format!("/v1/topics/{topic}/subscriptions/{name}");
         let what = |topic: &str, name: &str| format!("the subscription {topic}/{name}");
         match self {
             Self::Create { topic, name, new } => {
-                Order::create(at(&topic, &name), what(&topic, &name), new.body())
+                CliRequest::create(at(&topic, &name), what(&topic, &name), new.body())
             }
             Self::List { topic } => {
-                Order::list(&format!("/v1/topics/{topic}/subscriptions"), SUBSCRIPTION_COLUMNS)
+                CliRequest::list(&format!("/v1/topics/{topic}/subscriptions"), SUBSCRIPTION_COLUMNS)
             }
-            Self::Show { topic, name } => Order::show(at(&topic, &name), SUBSCRIPTION_FIELDS),
+            Self::Show { topic, name } => CliRequest::show(at(&topic, &name), SUBSCRIPTION_FIELDS),
             Self::Update { topic, name, settings } => {
                 let words = format!("{} is changed", what(&topic, &name));
-                Order::done(Method::PATCH, at(&topic, &name), words).with(body(&settings))
+                CliRequest::done(Method::PATCH, at(&topic, &name), words).with(body(&settings))
             }
             Self::Delete { topic, name, sure } => {
                 let words = format!("{} is deleted", what(&topic, &name));
-                Order::done(Method::DELETE, at(&topic, &name), words)
+                CliRequest::done(Method::DELETE, at(&topic, &name), words)
                     .asking(sure, format!("Delete {} with its messages?", what(&topic, &name)))
             }
         }

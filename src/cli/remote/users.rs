@@ -3,8 +3,8 @@
 use super::super::Ends;
 use super::super::secrets::{secret_in, secret_of, typed, typed_twice};
 use super::access::PASSWORD_VARIABLE;
-use super::asking::Broker;
-use super::order::Order;
+use super::asking::RemoteBroker;
+use super::order::CliRequest;
 use super::table::Column;
 use super::words::{name, query};
 use clap::{Args, Subcommand, ValueEnum};
@@ -61,7 +61,7 @@ pub(super) enum UserVerb {
     },
     /// Change your password; your other sessions and your API keys end
     #[command(after_help = "What is in no file is asked for.")]
-    Password(Passwords),
+    Password(PasswordFlags),
     /// Change what a user is (administrators)
     Update {
         #[arg(value_parser = name)]
@@ -90,7 +90,7 @@ pub(super) enum UserVerb {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Passwords {
+pub(super) struct PasswordFlags {
     /// A file with the password until now [env: TERTULIA_PASSWORD]
     #[arg(long, value_name = "FILE")]
     current_file: Option<PathBuf>,
@@ -128,9 +128,9 @@ impl Quotas {
     }
 }
 
-impl Passwords {
+impl PasswordFlags {
     /// The request by which this user changes from one to the other.
-    fn order(self, user: &str) -> anyhow::Result<Order> {
+    fn order(self, user: &str) -> anyhow::Result<CliRequest> {
         let current = match secret_in(self.current_file.as_deref(), PASSWORD_VARIABLE)? {
             Some(current) => current,
             None => typed("Your password until now: ")?,
@@ -142,13 +142,13 @@ impl Passwords {
         let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
         let words = "your password is changed".to_owned();
         // A second time the password until now would be another.
-        let order = Order::done(Method::PATCH, format!("/v1/users/{user}"), words);
+        let order = CliRequest::done(Method::PATCH, format!("/v1/users/{user}"), words);
         Ok(order.with(change).repeatable(false))
     }
 }
 
 impl UserVerb {
-    pub(super) async fn order(self, broker: &mut Broker) -> Result<Order, Ends> {
+    pub(super) async fn order(self, broker: &mut RemoteBroker) -> Result<CliRequest, Ends> {
         let at = |name: &str| format!("/v1/users/{name}");
         Ok(match self {
             Self::Password(passwords) => {
@@ -170,13 +170,13 @@ impl UserVerb {
                 if let Some(file) = setup_token_file {
                     user["setup_token"] = json!(*secret_of(&file)?);
                 }
-                Order::new(Method::POST, "/v1/users".to_owned(), show).with(user)
+                CliRequest::new(Method::POST, "/v1/users".to_owned(), show).with(user)
             }
             Self::List { prefix } => {
                 let path = format!("/v1/users{}", query(&[("prefix", prefix.as_deref())]));
-                Order::list(&path, COLUMNS)
+                CliRequest::list(&path, COLUMNS)
             }
-            Self::Show { name } => Order::show(at(&name), FIELDS),
+            Self::Show { name } => CliRequest::show(at(&name), FIELDS),
             Self::Update { name, admin, disabled, quotas } => {
                 let mut change = json!({});
                 if let Some(admin) = admin {
@@ -188,7 +188,8 @@ impl UserVerb {
                 if let Some(quotas) = quotas.given() {
                     change["quotas"] = quotas;
                 }
-                Order::done(Method::PATCH, at(&name), format!("{name} is changed")).with(change)
+                CliRequest::done(Method::PATCH, at(&name), format!("{name} is changed"))
+                    .with(change)
             }
             Self::Delete { name, owned, new_owner } => {
                 let owned = match owned {
@@ -198,7 +199,7 @@ impl UserVerb {
                 };
                 let said = [("owned", Some(owned)), ("new_owner", new_owner.as_deref())];
                 let path = format!("{}{}", at(&name), query(&said));
-                Order::done(Method::DELETE, path, format!("{name} is deleted"))
+                CliRequest::done(Method::DELETE, path, format!("{name} is deleted"))
             }
         })
     }

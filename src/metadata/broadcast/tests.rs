@@ -5,7 +5,7 @@ use super::*;
 use crate::base::ids::{Generation, UserId};
 use crate::metadata::testing::{MEMBERS, Nodes, queue};
 use crate::metadata::{Draft, Registers};
-use crate::protocol::record::{Kind, State, User, Value};
+use crate::protocol::record::{Kind, RecordState, User, Value};
 use crate::protocol::register::Floor;
 use futures_util::poll;
 
@@ -27,7 +27,7 @@ fn alice() -> (RecordKey, Arc<Record>) {
         quotas: Default::default(),
     };
     let (generation, value) = (Generation([1; 16]), Value::User(user));
-    let record = Record { generation, version: 1, state: State::Live, value };
+    let record = Record { generation, version: 1, state: RecordState::Live, value };
     (RecordKey::new(Kind::User, "alice"), Arc::new(record))
 }
 
@@ -118,7 +118,8 @@ async fn r41_a_conflict_tells_what_is_decided_now() {
     let [one, two] = MEMBERS.map(|node| nodes.start(node));
     let (key, draft) = queue("q");
     let first = two.change(key.clone(), 0, draft.clone()).await.unwrap();
-    let free = Draft { generation: first.generation, state: State::Free, value: Value::Nothing };
+    let free =
+        Draft { generation: first.generation, state: RecordState::Free, value: Value::Nothing };
     let free = two.change(key.clone(), first.version, free).await.unwrap();
     nodes.keep_news_from(MEMBERS[1]);
     one.confirm(&key).await.unwrap();

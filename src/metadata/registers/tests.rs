@@ -34,7 +34,7 @@ fn generation(n: u8) -> Generation {
     Generation([n; 16])
 }
 
-fn draft(state: State, value: Value) -> Draft {
+fn draft(state: RecordState, value: Value) -> Draft {
     Draft { generation: generation(1), state, value }
 }
 
@@ -144,12 +144,12 @@ fn key(kind: Kind, name: &str) -> RecordKey {
 
 async fn put(registers: &Registers, key: &RecordKey, value: Value) -> Arc<Record> {
     let version = registers.catalog().get(key).map_or(0, |record| record.version);
-    registers.change(key.clone(), version, draft(State::Live, value)).await.unwrap()
+    registers.change(key.clone(), version, draft(RecordState::Live, value)).await.unwrap()
 }
 
 async fn free(registers: &Registers, key: &RecordKey) -> Arc<Record> {
     let record = registers.catalog().get(key).unwrap();
-    let next = draft(State::Free, Value::Nothing);
+    let next = draft(RecordState::Free, Value::Nothing);
     registers.change(key.clone(), record.version, next).await.unwrap()
 }
 
@@ -160,7 +160,8 @@ async fn of_concurrent_changes_of_one_version_one_wins_and_the_others_see_it_dur
     let change = |n: u64| {
         let (registers, key) = (Arc::clone(&registers), key.clone());
         async move {
-            let answer = registers.change(key.clone(), 0, draft(State::Live, queue(1, n))).await;
+            let answer =
+                registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, n))).await;
             // Both after a success and a conflict, the winner's record is in the catalog by now.
             (answer, registers.catalog().get(&key).unwrap())
         }
@@ -185,7 +186,7 @@ async fn a_change_is_not_seen_before_it_is_durable() {
     let key = key(Kind::Queue, "orders");
     let mut changed = catalog.changed();
     changed.mark_unchanged();
-    let change = registers.change(key.clone(), 0, draft(State::Live, queue(1, 1)));
+    let change = registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, 1)));
     tokio::pin!(change);
     assert!(poll!(&mut change).is_pending());
     assert!(catalog.get(&key).is_none());
@@ -200,11 +201,11 @@ async fn a_change_whose_caller_has_gone_is_made() {
     let (_store, registers, catalog) = open();
     let key = key(Kind::Queue, "orders");
     {
-        let change = registers.change(key.clone(), 0, draft(State::Live, queue(1, 7)));
+        let change = registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, 7)));
         tokio::pin!(change);
         assert!(poll!(&mut change).is_pending());
     }
-    let late = registers.change(key.clone(), 0, draft(State::Live, queue(1, 8))).await;
+    let late = registers.change(key.clone(), 0, draft(RecordState::Live, queue(1, 8))).await;
     assert!(matches!(late, Err(ChangeError::Conflict(Some(it))) if it.version == 1));
     assert_eq!(catalog.get(&key).unwrap().value, queue(1, 7));
 }
@@ -226,7 +227,7 @@ async fn a_majority_of_one_decides_in_one_commit() {
 async fn a_stale_or_invented_version_is_a_conflict() {
     let (_store, registers, _catalog) = open();
     let key = key(Kind::User, "ana");
-    let next = || draft(State::Live, user(1, false));
+    let next = || draft(RecordState::Live, user(1, false));
     let none = registers.change(key.clone(), 1, next()).await;
     assert!(matches!(none, Err(ChangeError::Conflict(None))));
     registers.change(key.clone(), 0, next()).await.unwrap();
@@ -244,7 +245,7 @@ async fn f8_versions_run_on_through_free_and_over_a_restart() {
     assert_eq!(free(&registers, &key).await.version, 2);
     let (registers, catalog) = reopen(store);
     assert!(catalog.live(&key).is_none());
-    assert_eq!(catalog.get(&key).unwrap().state, State::Free);
+    assert_eq!(catalog.get(&key).unwrap().state, RecordState::Free);
     assert_eq!(put(&registers, &key, user(2, false)).await.version, 3);
 }
 
@@ -263,7 +264,7 @@ async fn f28_a_freed_session_leaves_no_row() {
     for table in [Table::Records, Table::Acceptors] {
         assert!(store.get(table, &rows::row_key(&session_key)).unwrap().is_none());
     }
-    let again = draft(State::Free, Value::Nothing);
+    let again = draft(RecordState::Free, Value::Nothing);
     let again = registers.change(session_key, 1, again).await;
     assert!(matches!(again, Err(ChangeError::Conflict(None))));
 }
@@ -277,7 +278,7 @@ async fn the_catalog_is_rebuilt_as_it_was() {
     put(&registers, &key(Kind::Session, "s"), session(1, 1, 5, 10)).await;
     put(&registers, &key(Kind::ApiKey, "k"), api_key(1, None)).await;
     let sealed = key(Kind::Queue, "old");
-    for (version, state) in [(0, State::Live), (1, State::Sealed)] {
+    for (version, state) in [(0, RecordState::Live), (1, RecordState::Sealed)] {
         let next = Draft { generation: generation(2), state, value: queue(1, 1) };
         registers.change(sealed.clone(), version, next).await.unwrap();
     }
@@ -319,7 +320,7 @@ async fn a_damaged_row_is_an_error_and_not_absent() {
     let admission = store.admit(WriteClass::Growth, 10).unwrap();
     store.submit(admission, vec![op]).await.unwrap();
     let refused = try_registers_alone(ME, store).err().unwrap();
-    assert!(matches!(refused, OpenError::Corrupt { kind: Kind::User }));
+    assert!(matches!(refused, RegistersOpenError::Corrupt { kind: Kind::User }));
     assert!(refused.to_string().contains("User"));
 }
 
@@ -383,7 +384,7 @@ async fn f8_a_clash_keeps_the_first_and_older_versions_change_nothing() {
     put(&registers, &key, user(1, false)).await;
     let held = put(&registers, &key, user(1, true)).await;
     let record = |version, value| {
-        Arc::new(Record { generation: generation(1), version, state: State::Live, value })
+        Arc::new(Record { generation: generation(1), version, state: RecordState::Live, value })
     };
     catalog.publish(&key, record(1, user(1, false)));
     catalog.publish(&key, record(2, user(2, false)));
@@ -396,13 +397,13 @@ async fn f8_a_clash_keeps_the_first_and_older_versions_change_nothing() {
 #[test]
 fn r9_what_ends_something_may_use_the_reserve() {
     let record = |state, value| Record { generation: generation(1), version: 1, state, value };
-    let live = |value| record(State::Live, value);
+    let live = |value| record(RecordState::Live, value);
     let class = |next: &Record| class_of(None, next);
     assert_eq!(class(&live(user(1, true))), WriteClass::Growth);
     assert_eq!(class(&live(session(1, 1, 1, 1))), WriteClass::Reserve, "who empties it logs in");
     assert_eq!(class(&live(queue(1, 1))), WriteClass::Growth);
-    assert_eq!(class(&record(State::Free, Value::Nothing)), WriteClass::Reserve);
-    assert_eq!(class(&record(State::Sealed, queue(1, 1))), WriteClass::Reserve);
+    assert_eq!(class(&record(RecordState::Free, Value::Nothing)), WriteClass::Reserve);
+    assert_eq!(class(&record(RecordState::Sealed, queue(1, 1))), WriteClass::Reserve);
     let Value::User(mut disabled) = user(1, true) else { unreachable!() };
     disabled.disabled = true;
     assert_eq!(class(&live(Value::User(disabled))), WriteClass::Reserve);
@@ -425,7 +426,7 @@ fn r9_what_ends_something_may_use_the_reserve() {
 }
 
 /// Writes the next version of a record, under the generation `n`.
-async fn step(registers: &Registers, key: &RecordKey, n: u8, state: State, value: Value) {
+async fn step(registers: &Registers, key: &RecordKey, n: u8, state: RecordState, value: Value) {
     let version = registers.catalog().get(key).map_or(0, |record| record.version);
     let next = Draft { generation: generation(n), state, value };
     registers.change(key.clone(), version, next).await.unwrap();
@@ -439,7 +440,7 @@ fn names(records: &[(RecordKey, Arc<Record>)]) -> Vec<&str> {
 async fn f8_of_what_others_decided_the_greater_version_stays_durably() {
     let (store, registers, catalog) = open();
     let of = |version, admin| {
-        let (generation, state, value) = (generation(1), State::Live, user(1, admin));
+        let (generation, state, value) = (generation(1), RecordState::Live, user(1, admin));
         Arc::new(Record { generation, version, state, value })
     };
     let ana = key(Kind::User, "ana");

@@ -5,13 +5,13 @@
 
 use super::*;
 use crate::base::ids::Generation;
-use crate::protocol::record::{State, Value};
+use crate::protocol::record::{RecordState, Value};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 fn record(version: u64, tag: u8) -> Arc<Record> {
     let generation = Generation([tag; 16]);
-    Arc::new(Record { generation, version, state: State::Live, value: Value::Nothing })
+    Arc::new(Record { generation, version, state: RecordState::Live, value: Value::Nothing })
 }
 
 fn ballot(counter: u64, proposer: u64) -> Ballot {
@@ -248,7 +248,7 @@ fn f28_a_name_that_was_forgotten_begins_above_the_floor() {
         let record = Record { state, ..(*record(version, 1)).clone() };
         Accepted { ballot: ballot(1, 1), record: Arc::new(record) }
     };
-    let (own, free) = (record(5, 2), |version| at(version, State::Free));
+    let (own, free) = (record(5, 2), |version| at(version, RecordState::Free));
     assert_eq!(first_move(None, &own, 4), Move::Own);
     assert_eq!(first_move(None, &own, 5), Move::Above(5));
     // One home has not forgotten it.
@@ -256,7 +256,7 @@ fn f28_a_name_that_was_forgotten_begins_above_the_floor() {
     assert_eq!(first_move(Some(&free(4)), &own, 7), Move::Above(7));
     // It was taken, and is free again: perhaps it was this proposer who took it.
     assert_eq!(first_move(Some(&free(6)), &own, 4), Move::Theirs(free(6).record));
-    let taken = at(4, State::Live);
+    let taken = at(4, RecordState::Live);
     assert_eq!(first_move(Some(&taken), &own, 4), Move::Theirs(taken.record.clone()));
     let promised = Floor { version: 4, ballot: ballot(3, 1) }.acceptor().accept(ballot(2, 9), own);
     assert_eq!(promised, Err(Outbid(ballot(3, 1))), "what it promised is not forgotten");

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How far a reader is with the messages that one boot of a node has minted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct LinkProgress {
     /// The greatest number seen.
     pub seen: u64,
     /// The smallest number that the reader is not done with.
@@ -23,7 +23,7 @@ pub struct Progress {
 }
 
 /// How far a reader is with the messages of all boots of all nodes.
-pub type Journey = BTreeMap<(NodeId, Boot), Progress>;
+pub type Journey = BTreeMap<(NodeId, Boot), LinkProgress>;
 
 /// Up to which number the reader is done, by the reports of all replicas. A number counts only once the
 /// node that draws it has reported it: the later of two messages may reach the other replicas first, and be
@@ -53,7 +53,7 @@ impl Stream {
         let minted = self.context.origins().filter(|origin| origin.route.is_none());
         let progress = |origin: Origin| {
             let seen = self.context.high(origin.node, origin.boot);
-            ((origin.node, origin.boot), Progress { seen, open: reader.open.low(origin) })
+            ((origin.node, origin.boot), LinkProgress { seen, open: reader.open.low(origin) })
         };
         Some(minted.map(progress).collect())
     }
@@ -87,7 +87,7 @@ mod tests {
 
     fn journey(lives: &[(NodeId, u64, Option<u64>)]) -> Journey {
         let life = |(node, seen, open): &(NodeId, u64, Option<u64>)| {
-            ((*node, Boot(1)), Progress { seen: *seen, open: *open })
+            ((*node, Boot(1)), LinkProgress { seen: *seen, open: *open })
         };
         lives.iter().map(life).collect()
     }

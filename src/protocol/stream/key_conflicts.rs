@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const NONE: [u8; 32] = [0xff; 32];
 
 /// The content that each replica reports under a name; `None`: it has none.
-type ContentByReplica = BTreeMap<NodeId, Option<[u8; 32]>>;
+pub type ContentByReplica = BTreeMap<NodeId, Option<[u8; 32]>>;
 
 /// The content that is to stay under a name, if the reports of the replicas decide it.
 #[must_use]

@@ -24,7 +24,7 @@ pub fn held_ms(duration_ms: u64) -> u64 {
 }
 
 /// A message taken from the head, and its payload while that is in memory.
-pub type Picked = (Place, Option<Kept>);
+pub type PickedMessage = (Place, Option<Kept>);
 
 impl Stream {
     /// Lets time pass for a reader: leases lapse, pauses end, messages expire. Returns how many messages
@@ -78,7 +78,7 @@ impl Stream {
 
     /// Takes up to `max` ready messages from the head. No other request gets them until they are granted or
     /// put back: the caller must do one of the two.
-    pub fn pick(&mut self, id: SubscriptionId, max: usize, now_ms: u64) -> Vec<Picked> {
+    pub fn pick(&mut self, id: SubscriptionId, max: usize, now_ms: u64) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let mut picked = Vec::new();
         while picked.len() < max
@@ -97,7 +97,7 @@ impl Stream {
 
     /// Takes up to `max` dead messages that no other request has picked, the oldest first. They stay among
     /// the dead, but no other request gets them until they are granted or put back.
-    pub fn pick_dead(&mut self, id: SubscriptionId, max: usize) -> Vec<Picked> {
+    pub fn pick_dead(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let free = reader.dead.difference(&reader.picked_dead).take(max).copied();
         let places: Vec<Place> = free.collect();

@@ -42,7 +42,7 @@ impl MessageId {
         self.marked(mark_of(stream))
     }
 
-    fn marked(self, mark: Mark) -> String {
+    fn marked(self, mark: StreamChecksum) -> String {
         let mut bytes = match self {
             Self::Keyed(dot) => dot.to_bytes(),
             Self::At((hlc, dot)) => encode(&(dot, hlc), PLACE_BYTES),
@@ -63,7 +63,7 @@ impl MessageId {
         Self::read(text).is_some_and(|(_, mark)| mark != mark_of(stream))
     }
 
-    fn read(text: &str) -> Option<(Self, Mark)> {
+    fn read(text: &str) -> Option<(Self, StreamChecksum)> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (name, mark) = bytes.split_last_chunk()?;
         let id = match postcard::take_from_bytes::<Dot>(name).ok()? {
@@ -76,9 +76,9 @@ impl MessageId {
     }
 }
 
-type Mark = [u8; 4];
+type StreamChecksum = [u8; 4];
 
-fn mark_of(stream: Generation) -> Mark {
+fn mark_of(stream: Generation) -> StreamChecksum {
     crc32c::crc32c(&stream.0).to_le_bytes()
 }
 

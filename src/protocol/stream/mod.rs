@@ -34,11 +34,11 @@ mod window;
 
 pub use dedup::KeyedFact;
 pub use ended_boots::{CopyPath, Lives, ended, ended_copies, farewell};
-pub use gaps::{Journey, Progress, done_below};
+pub use gaps::{Journey, LinkProgress, done_below};
 pub use handoff::{Idle, Leases};
-pub use key_conflicts::{decided_content, majority_content};
+pub use key_conflicts::{ContentByReplica, decided_content, majority_content};
 pub use known_keys::Identity;
-pub use lease::{Picked, held_ms};
+pub use lease::{PickedMessage, held_ms};
 pub use load::{Loaded, LoadedReader};
 pub use message_id::MessageId;
 pub use purge::PurgeScope;

@@ -247,7 +247,8 @@ fn what_comes_while_the_disk_is_read_on_is_not_skipped() {
     bench.send(early);
     bench.send(late);
     bench.stream.refill(Q, &read[..5], Some(read[4]), 0);
-    let walls = |picked: Vec<Picked>| picked.iter().map(|(place, _)| place.0.wall_ms).collect();
+    let walls =
+        |picked: Vec<PickedMessage>| picked.iter().map(|(place, _)| place.0.wall_ms).collect();
     let got: Vec<u64> = walls(bench.stream.pick(Q, usize::MAX, 0));
     assert_eq!(got.len(), 6);
     assert!(got.contains(&early) && !got.contains(&late), "the other is still to be read");

@@ -179,29 +179,6 @@ mod tests {
     use crate::base::ids::{Boot, NodeId};
     use crate::crdt::dot::Dot;
 
-    /// A lost message would be counted as ready, and not handed out until a restart.
-    #[test]
-    fn what_falls_out_while_the_disk_is_read_is_not_lost() {
-        let place = |seq: usize| {
-            let (node, seq) = (NodeId(1), seq as u64);
-            let dot = Dot::Minted { node, boot: Boot(1), seq };
-            (Hlc { wall_ms: seq, logical: 0, node }, dot)
-        };
-        let mut window = Window { scanned: Some(place(1_000_000)), ..Window::default() };
-        window.set_reading(true);
-        (0..=limits::WINDOW_MESSAGES_MAX).for_each(|seq| window.put_back(place(seq), None));
-        window.take();
-        assert_eq!(window.scanned_to(None), [place(limits::WINDOW_MESSAGES_MAX)]);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::hlc::Hlc;
-    use crate::base::ids::{Boot, NodeId};
-    use crate::crdt::dot::Dot;
-
     fn place(seq: u64) -> Place {
         let node = NodeId(1);
         (Hlc { wall_ms: seq, logical: 0, node }, Dot::Minted { node, boot: Boot(1), seq })
@@ -231,5 +208,16 @@ mod tests {
         window.scanned_to(None);
         (1..3).for_each(|seq| window.put_back(place(seq), None));
         assert_eq!(taken(&mut window), [2, 1]);
+    }
+
+    /// A lost message would be counted as ready, and not handed out until a restart.
+    #[test]
+    fn what_falls_out_while_the_disk_is_read_is_not_lost() {
+        let place = |seq: usize| place(seq as u64);
+        let mut window = Window { scanned: Some(place(1_000_000)), ..Window::default() };
+        window.set_reading(true);
+        (0..=limits::WINDOW_MESSAGES_MAX).for_each(|seq| window.put_back(place(seq), None));
+        window.take();
+        assert_eq!(window.scanned_to(None), [place(limits::WINDOW_MESSAGES_MAX)]);
     }
 }

@@ -122,12 +122,13 @@ impl Maintenance {
         let found = self.operations.read(stream, places.to_vec(), RECEIVE_BYTES_MAX).await;
         let now_ms = self.replica.service().now_ms();
         let is_over =
-            |(place, found): (&Place, crate::replication::operations::payloads::Found)| match found
-            {
-                crate::replication::operations::payloads::Found::Here(kept) => {
-                    (kept.ends_ms(retention_ms) <= now_ms).then_some(*place)
+            |(place, found): (&Place, crate::replication::operations::payloads::Payload)| {
+                match found {
+                    crate::replication::operations::payloads::Payload::Here(kept) => {
+                        (kept.ends_ms(retention_ms) <= now_ms).then_some(*place)
+                    }
+                    _ => None,
                 }
-                _ => None,
             };
         let read = found.len();
         (places.iter().zip(found).filter_map(is_over).collect(), read)

@@ -16,7 +16,7 @@ use crate::protocol::op::{
     Purpose, ReplicaRefusal, Request, SettleAction, SettleItem, StoreOp, StoreVote,
 };
 use crate::protocol::stream::{Place, Standing};
-use crate::replication::operations::payloads::Found;
+use crate::replication::operations::payloads::Payload;
 use crate::replication::operations::purge::item;
 use crate::replication::operations::send::Stored;
 use crate::replication::operations::settle::Settled;
@@ -58,7 +58,7 @@ pub enum Tells {
 }
 
 /// A message under way.
-struct Copy {
+struct LinkCopy {
     place: Place,
     envelope: Arc<Envelope>,
 }
@@ -149,14 +149,14 @@ impl Maintenance {
         &self,
         link: &Link,
         cell: &StreamCell,
-        read: impl Iterator<Item = (((Place, Option<Death>), Option<Reason>), Found)>,
-    ) -> Vec<Copy> {
+        read: impl Iterator<Item = (((Place, Option<Death>), Option<Reason>), Payload)>,
+    ) -> Vec<LinkCopy> {
         let (mut copies, mut is_circle) = (Vec::new(), false);
         for (((place, death), reason), found) in read {
             let kept = match found {
-                Found::Here(kept) => Some(kept),
-                Found::Nothing => None,
-                Found::Later => continue,
+                Payload::Here(kept) => Some(kept),
+                Payload::Nothing => None,
+                Payload::Later => continue,
             };
             let opened = kept.and_then(|it| Some((link.source.open(&it.envelope)?, it)));
             match opened {
@@ -182,10 +182,10 @@ impl Maintenance {
     async fn hold(
         self: &Arc<Self>,
         link: &Link,
-        copies: &mut Vec<Copy>,
+        copies: &mut Vec<LinkCopy>,
     ) -> Result<BTreeMap<Dot, SettleItem>, ReplicaRefusal> {
         if matches!(link.tells, Tells::Topic(_)) {
-            let remove = |copy: &Copy| (copy.place.1, item(copy.place, SettleAction::Remove));
+            let remove = |copy: &LinkCopy| (copy.place.1, item(copy.place, SettleAction::Remove));
             return Ok(copies.iter().map(remove).collect());
         }
         let places = copies.iter().map(|copy| copy.place).collect();
@@ -199,7 +199,7 @@ impl Maintenance {
 
     /// Stores copies in the target, in order, as many as fit. A full queue refuses a batch as a whole, so
     /// smaller ones are tried.
-    async fn store_copies(self: &Arc<Self>, link: &Link, copies: &[Copy]) -> Vec<Stored> {
+    async fn store_copies(self: &Arc<Self>, link: &Link, copies: &[LinkCopy]) -> Vec<Stored> {
         let is_refused = |it: &Stored| {
             matches!(it, Stored::NotStored(ReplicaRefusal::Full | ReplicaRefusal::TooManyKeys))
         };
@@ -220,7 +220,11 @@ impl Maintenance {
         stored
     }
 
-    async fn store_copies_together(self: &Arc<Self>, link: &Link, copies: &[Copy]) -> Vec<Stored> {
+    async fn store_copies_together(
+        self: &Arc<Self>,
+        link: &Link,
+        copies: &[LinkCopy],
+    ) -> Vec<Stored> {
         let envelopes: Vec<Arc<Envelope>> = copies.iter().map(|c| c.envelope.clone()).collect();
         let votes = vec![StoreVote::Stored; envelopes.len()];
         let op = StoreOp { header: link.target.header(), envelopes, closed: DotSet::new() };
@@ -232,7 +236,7 @@ impl Maintenance {
     async fn move_copies(
         self: &Arc<Self>,
         link: &Link,
-        mut copies: Vec<Copy>,
+        mut copies: Vec<LinkCopy>,
     ) -> Result<usize, ReplicaRefusal> {
         let mut held = self.hold(link, &mut copies).await?;
         if copies.is_empty() {
@@ -271,7 +275,7 @@ impl Maintenance {
         place: Place,
         (mut content, kept): (Content, Kept),
         (death, detail): (Option<Death>, Option<Reason>),
-    ) -> Option<Copy> {
+    ) -> Option<LinkCopy> {
         let source = &kept.envelope.header;
         let hop = source.hop + 1;
         if hop > LINK_HOPS_MAX {
@@ -321,7 +325,7 @@ impl Maintenance {
             ..source.clone()
         };
         let envelope = self.operations.seal_message(&link.target, (header, original), &plain);
-        Some(Copy { place, envelope })
+        Some(LinkCopy { place, envelope })
     }
 
     /// Places after `after` whose messages a link may move now; and where to go on, `None` at the end.

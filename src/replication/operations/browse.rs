@@ -1,7 +1,7 @@
 //! Browsing: looks at messages without leasing them.
 
 use super::Operations;
-use super::payloads::Found;
+use super::payloads::Payload;
 use super::wire::{Forwarded, Forwardee};
 use crate::base::ids::{Generation, SubscriptionId};
 use crate::base::seams::blocking;
@@ -189,7 +189,7 @@ impl Operations {
         if counts.ready + counts.leased + counts.delayed + dead > 0 {
             let first = self.places(stream, reader, None, 1).await?.0.first().copied();
             let kept = self.read(stream, first.into_iter().collect(), 1).await.pop();
-            if let Some(Found::Here(kept)) = kept {
+            if let Some(Payload::Here(kept)) = kept {
                 oldest_age_ms = replica.service().now_ms().saturating_sub(kept.received_ms);
             }
         }
@@ -269,7 +269,7 @@ impl Operations {
         reader: SubscriptionId,
         after: Option<Place>,
         limit: usize,
-    ) -> Result<scan::Page, ReplicaRefusal> {
+    ) -> Result<scan::PlacePage, ReplicaRefusal> {
         let (store, generation) = (self.replica.store().clone(), stream.generation);
         // What is queued for the disk must be on it before the disk is asked.
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
@@ -356,15 +356,15 @@ impl Operations {
         for facts in found {
             let place = facts.place;
             match read.next() {
-                Some(Found::Here(kept)) => match stream.open(&kept.envelope) {
+                Some(Payload::Here(kept)) => match stream.open(&kept.envelope) {
                     Some(content) => {
                         browsed.items.push(facts.seen(&kept, content, now_ms, retention_ms));
                     }
                     None => self.replica.note_hole(cell, place),
                 },
-                Some(Found::Nothing) => self.replica.note_hole(cell, place),
+                Some(Payload::Nothing) => self.replica.note_hole(cell, place),
                 // There is enough already: the next page begins here.
-                Some(Found::Later) | None => {
+                Some(Payload::Later) | None => {
                     browsed.next = last;
                     break;
                 }
@@ -402,7 +402,7 @@ impl Operations {
         let now_ms = replica.service().now_ms();
         let facts = facts(&cell, reader, &[place], now_ms).pop();
         let opened = match found.pop() {
-            Some(Found::Here(kept)) => stream.open(&kept.envelope).map(|content| (kept, content)),
+            Some(Payload::Here(kept)) => stream.open(&kept.envelope).map(|content| (kept, content)),
             _ => None,
         };
         drop(turn);

@@ -5,7 +5,7 @@
 //! extended, which again a majority decides.
 
 use super::Operations;
-use super::payloads::Found;
+use super::payloads::Payload;
 use super::receive::{Delivery, Granted, Lease, ReceiveError, Wanted};
 use super::settle::Settled;
 use crate::base::ids::{RequesterId, SubscriptionId};
@@ -87,7 +87,7 @@ impl Operations {
         for (((lease, attempt), settled), found) in leases.iter().zip(&held).zip(settled).zip(found)
         {
             if settled == Settled::Done
-                && let Found::Here(kept) = found
+                && let Payload::Here(kept) = found
                 && let Some(content) = stream.open(&kept.envelope)
             {
                 let (header, death) = (kept.envelope.header.clone(), attempt.death);

@@ -32,25 +32,25 @@ impl Operations {
         let mut rest = Vec::new();
         for (place, payload) in std::mem::take(&mut picked.messages) {
             let found = match payload {
-                Some(payload) => Found::Here(payload),
-                None => read.next().unwrap_or(Found::Later),
+                Some(payload) => Payload::Here(payload),
+                None => read.next().unwrap_or(Payload::Later),
             };
             let full = bytes >= bytes_max && !messages.is_empty();
             match found {
-                Found::Here(payload) if full => rest.push((place, Some(payload))),
-                Found::Later => rest.push((place, None)),
-                Found::Here(kept) if self.replica.has_expired(&picked.cell, retention, &kept) => {
+                Payload::Here(payload) if full => rest.push((place, Some(payload))),
+                Payload::Later => rest.push((place, None)),
+                Payload::Here(kept) if self.replica.has_expired(&picked.cell, retention, &kept) => {
                     picked.cell.decide(|state| state.doom(wanted.reader, place, now_ms));
                     picked.cell.note_left_over();
                 }
-                Found::Here(kept) => match stream.open(&kept.envelope) {
+                Payload::Here(kept) => match stream.open(&kept.envelope) {
                     Some(content) => {
                         bytes += content.body.len();
                         messages.push(OpenMessage { place, content, kept });
                     }
                     None => self.replica.note_hole(&picked.cell, place),
                 },
-                Found::Nothing => self.replica.note_hole(&picked.cell, place),
+                Payload::Nothing => self.replica.note_hole(&picked.cell, place),
             }
         }
         // The last message may exceed the limit: it goes back, unless it is the only one.
@@ -75,7 +75,7 @@ impl Operations {
         stream: &StreamRef,
         places: Vec<Place>,
         bytes_max: usize,
-    ) -> Vec<Found> {
+    ) -> Vec<Payload> {
         self.read_in_turn(stream, places, bytes_max).await.0
     }
 
@@ -86,7 +86,7 @@ impl Operations {
         stream: &StreamRef,
         places: Vec<Place>,
         bytes_max: usize,
-    ) -> (Vec<Found>, Option<OwnedSemaphorePermit>) {
+    ) -> (Vec<Payload>, Option<OwnedSemaphorePermit>) {
         if places.is_empty() {
             return (Vec::new(), None);
         }
@@ -105,9 +105,9 @@ impl Operations {
                 found.push(match scan::message(&store, generation, place) {
                     Ok(Some(kept)) => {
                         bytes += kept.envelope.sealed.len();
-                        Found::Here(kept)
+                        Payload::Here(kept)
                     }
-                    Ok(None) => Found::Nothing,
+                    Ok(None) => Payload::Nothing,
                     Err(error) => {
                         tracing::error!(%error, stream = %generation, "a message cannot be read");
                         break;
@@ -141,7 +141,7 @@ impl Operations {
 }
 
 /// What became of reading a payload.
-pub(in crate::replication) enum Found {
+pub(in crate::replication) enum Payload {
     /// It is here.
     Here(Kept),
     /// Its row is gone or damaged.

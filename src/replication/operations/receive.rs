@@ -18,7 +18,7 @@ use crate::protocol::op::{
     SettleItem,
 };
 use crate::protocol::quorum::Tally;
-use crate::protocol::stream::{Picked as PickedMessage, Place};
+use crate::protocol::stream::{PickedMessage, Place};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::quorum::routing::Route;
 use crate::replication::replica::stream_cell::{Side, StreamCell};

@@ -25,7 +25,7 @@ impl Operations {
         let _one = bell.refilling.lock().await;
         let (after, ready) = cell.decide(|s| (s.unread_after(reader), s.has_ready(reader)));
         let (Some(after), false) = (after, ready) else { return Ok(()) };
-        let _reading = Reading::begin(cell, reader);
+        let _reading = DiskRead::begin(cell, reader);
         let store = self.replica.store().clone();
         // What is queued for the disk must be on it before the disk is asked.
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
@@ -43,19 +43,19 @@ impl Operations {
 }
 
 /// While this exists, the window notes messages that come during the read.
-struct Reading<'a> {
+struct DiskRead<'a> {
     cell: &'a StreamCell,
     reader: SubscriptionId,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> DiskRead<'a> {
     fn begin(cell: &'a StreamCell, reader: SubscriptionId) -> Self {
         cell.decide(|state| state.set_reading(reader, true));
         Self { cell, reader }
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for DiskRead<'_> {
     fn drop(&mut self) {
         self.cell.decide(|state| state.set_reading(self.reader, false));
     }

@@ -2,7 +2,7 @@
 //! put into force at the topic's replicas [R36].
 
 use super::Operations;
-use super::payloads::Found;
+use super::payloads::Payload;
 use super::wire::{Forwarded, Forwardee};
 use crate::base::ids::{NodeId, SubscriptionId};
 use crate::base::limits::RECEIVE_BYTES_MAX;
@@ -116,7 +116,7 @@ impl Operations {
         cell: &StreamCell,
         (id, filter): (SubscriptionId, &Filter),
         places: &[Place],
-        found: Vec<Found>,
+        found: Vec<Payload>,
     ) -> Result<(Vec<Place>, usize), ReplicaRefusal> {
         let matcher = Matcher::new([filter]);
         let wants = |Content { routing_key, attributes, .. }: &Content| {
@@ -131,9 +131,9 @@ impl Operations {
         let (mut wanted, mut read, mut has_hole) = (Vec::new(), 0, false);
         for (place, found) in places.iter().zip(found) {
             let opened = match found {
-                Found::Later => break,
-                Found::Here(kept) => stream.open(&kept.envelope).map(|content| (kept, content)),
-                Found::Nothing => None,
+                Payload::Later => break,
+                Payload::Here(kept) => stream.open(&kept.envelope).map(|content| (kept, content)),
+                Payload::Nothing => None,
             };
             match opened {
                 // Published to this reader already. A keyed message is looked at all the same: another

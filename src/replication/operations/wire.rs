@@ -22,7 +22,7 @@ pub(super) const DISPATCH_TIME: Duration = Duration::from_secs(2);
 
 /// The stream that an operation is about, as its sender knows it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Target {
+pub struct StreamVersion {
     pub(in crate::replication) generation: Generation,
     pub(in crate::replication) record_version: u64,
 }
@@ -31,24 +31,24 @@ pub struct Target {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Forwarded {
     /// Store messages.
-    Store(Target, Sender, Vec<Outgoing>, bool),
+    Store(StreamVersion, Sender, Vec<Outgoing>, bool),
     /// Lease messages that are there now to this request, which the calling node withdraws if it gets no
     /// answer [R25].
-    Receive(Target, Wanted, RequesterId),
+    Receive(StreamVersion, Wanted, RequesterId),
     /// Answer when a message may have become ready, or after [`WATCH_TIME`].
-    Watch(Target, SubscriptionId, Side),
+    Watch(StreamVersion, SubscriptionId, Side),
     /// Look at messages.
-    Browse(Target, SubscriptionId, Browse, u64),
+    Browse(StreamVersion, SubscriptionId, Browse, u64),
     /// Look at one message.
-    Find(Target, SubscriptionId, MessageId, u64),
+    Find(StreamVersion, SubscriptionId, MessageId, u64),
     /// Bring dead messages back.
-    Redrive(Target, SubscriptionId, usize),
+    Redrive(StreamVersion, SubscriptionId, usize),
     /// Count messages.
-    Stats(Target, SubscriptionId),
+    Stats(StreamVersion, SubscriptionId),
     /// Give a new reader what is still kept and what it wants.
-    Adopt(Target, SubscriptionId, Filter),
+    Adopt(StreamVersion, SubscriptionId, Filter),
     /// Count what is kept for all readers.
-    Kept(Target),
+    Kept(StreamVersion),
 }
 
 impl Forwarded {
@@ -88,7 +88,7 @@ pub enum Forwardee {
 }
 
 impl StreamRef {
-    pub(in crate::replication) fn target(&self) -> Target {
-        Target { generation: self.generation, record_version: self.record_version }
+    pub(in crate::replication) fn target(&self) -> StreamVersion {
+        StreamVersion { generation: self.generation, record_version: self.record_version }
     }
 }

@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 pub(in crate::replication) type NodeAnswer = (NodeId, Result<Answer, CallError>);
 
 #[derive(Default)]
-struct State {
+struct AnswerQueue {
     told: Vec<NodeAnswer>,
     /// How many answers are missing until the coordinator is woken.
     missing: usize,
@@ -19,18 +19,18 @@ struct State {
 
 /// The sending end: each answer is put in here.
 #[derive(Clone)]
-pub(in crate::replication) struct Answers(Arc<Mutex<State>>);
+pub(in crate::replication) struct Answers(Arc<Mutex<AnswerQueue>>);
 
 /// The receiving end: the coordinator awaits the answers here.
-pub(in crate::replication) struct Answered(Arc<Mutex<State>>);
+pub(in crate::replication) struct Answered(Arc<Mutex<AnswerQueue>>);
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+fn lock(state: &Mutex<AnswerQueue>) -> MutexGuard<'_, AnswerQueue> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Both ends for one request. The receiving end is woken only once `fewest` replicas have answered.
 pub(in crate::replication) fn answers(fewest: usize) -> (Answers, Answered) {
-    let state = Arc::new(Mutex::new(State { missing: fewest, ..State::default() }));
+    let state = Arc::new(Mutex::new(AnswerQueue { missing: fewest, ..AnswerQueue::default() }));
     (Answers(state.clone()), Answered(state))
 }
 

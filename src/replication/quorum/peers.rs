@@ -3,7 +3,7 @@
 use crate::base::encode::encode;
 use crate::base::ids::NodeId;
 use crate::protocol::op::{Reply, Request};
-use crate::rpc::{CallError as RpcError, CallRefusal as RpcRefusal, Caller, Callers, Class};
+use crate::rpc::{CallRefusal as RpcRefusal, Callers, CallingNode, Class, RpcError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -110,19 +110,19 @@ impl Peers {
 
 /// A replica behind a connection, or behind a link that makes its own.
 pub struct RemotePeer {
-    caller: Arc<dyn Caller>,
+    caller: Arc<dyn CallingNode>,
 }
 
 impl RemotePeer {
     /// A peer that is called over this.
     #[must_use]
-    pub fn new(caller: impl Caller + 'static) -> Self {
+    pub fn new(caller: impl CallingNode + 'static) -> Self {
         Self::over(Arc::new(caller))
     }
 
     /// A peer over a caller that other parts use too.
     #[must_use]
-    pub fn over(caller: Arc<dyn Caller>) -> Self {
+    pub fn over(caller: Arc<dyn CallingNode>) -> Self {
         Self { caller }
     }
 }

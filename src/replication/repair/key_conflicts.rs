@@ -5,7 +5,7 @@ use super::{RepairAnswer, RepairError, RepairRequest};
 use crate::base::ids::{Generation, NodeId};
 use crate::crdt::dot::KeyedId;
 use crate::layout::view::View;
-use crate::protocol::stream::{KeyedFact, decided_content, majority_content};
+use crate::protocol::stream::{ContentByReplica, KeyedFact, decided_content, majority_content};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::rows::ROW_BYTES;
 use crate::replication::replica::stream_cell::StreamCell;
@@ -13,17 +13,14 @@ use crate::store::WriteClass;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Rows that giving up one content changes at most.
 const ROWS: usize = 8;
 
-/// Which content each replica has under a name.
-type ContentByReplica = BTreeMap<NodeId, Option<[u8; 32]>>;
-
 /// What the replicas are asked about some names.
-type Question = fn(Generation, Vec<KeyedId>) -> RepairRequest;
+type ContentQuestion = fn(Generation, Vec<KeyedId>) -> RepairRequest;
 
 /// Which content stands by what the replicas say; `None`: that cannot be told.
 type Decide = fn(&View, &ContentByReplica) -> Option<[u8; 32]>;
@@ -42,7 +39,7 @@ impl Repairer {
         &'a self,
         stream: &'a StreamRef,
         ids: &'a [KeyedId],
-        question: Question,
+        question: ContentQuestion,
     ) -> impl Iterator<Item = impl Future<Output = (NodeId, Vec<Option<[u8; 32]>>)>> {
         let me = self.replica.node();
         let others = stream.view.replicas().into_iter().filter(move |node| *node != me);
@@ -107,7 +104,7 @@ impl Repairer {
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         disputed: &[(KeyedId, [u8; 32])],
-        (question, decide): (Question, Decide),
+        (question, decide): (ContentQuestion, Decide),
     ) -> Result<(), RepairError> {
         if disputed.is_empty() {
             return Ok(());

@@ -37,7 +37,7 @@ impl Drop for Claim {
 }
 
 /// What is still to be asked for after a comparison with a peer's summary.
-struct Lacking {
+struct Missing {
     messages: DotSet,
     buckets: Vec<u8>,
     fates: BTreeMap<SubscriptionId, DotSet>,
@@ -107,7 +107,7 @@ impl Repairer {
                 let differs = |bucket: &u8| own.get(bucket) != theirs.keyed.get(bucket);
                 let buckets = told.into_iter().filter(differs).collect();
                 let (messages, fates) = (state.lacks(&theirs), state.lacks_fates(&theirs));
-                (Lacking { messages, buckets, fates }, changes)
+                (Missing { messages, buckets, fates }, changes)
             })
             .await?;
         // Keyed holes, then what the peer's buckets name; pulled whenever there are enough for a call.

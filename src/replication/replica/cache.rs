@@ -15,17 +15,17 @@ use tokio::sync::OnceCell;
 const LOOKS: usize = 8;
 
 /// Holds a stream once it is loaded.
-pub(in crate::replication) type Slot = Arc<OnceCell<Arc<StreamCell>>>;
+pub(in crate::replication) type CacheSlot = Arc<OnceCell<Arc<StreamCell>>>;
 
-struct Entry {
-    slot: Slot,
+struct CachedStream {
+    slot: CacheSlot,
     /// Used since it was last considered for eviction.
     is_used: bool,
 }
 
 #[derive(Default)]
-struct Entries {
-    of: BTreeMap<Generation, Entry>,
+struct CachedStreams {
+    of: BTreeMap<Generation, CachedStream>,
     /// The stream that was last considered for eviction; the next one in order follows.
     hand: Option<Generation>,
     /// The greatest numbers that this node has drawn since its start for streams that were evicted or
@@ -35,7 +35,7 @@ struct Entries {
 
 /// The streams in memory: at most `max`, unless more are in use.
 pub(in crate::replication) struct LoadedStreams {
-    entries: Mutex<Entries>,
+    entries: Mutex<CachedStreams>,
     max: usize,
 }
 
@@ -50,7 +50,7 @@ impl LoadedStreams {
         &self,
         generation: Generation,
         may_be: impl FnOnce() -> bool,
-    ) -> Option<Slot> {
+    ) -> Option<CacheSlot> {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = entries.of.get_mut(&generation) {
             entry.is_used = true;
@@ -59,8 +59,8 @@ impl LoadedStreams {
         if !may_be() {
             return None;
         }
-        let slot = Slot::default();
-        entries.of.insert(generation, Entry { slot: slot.clone(), is_used: true });
+        let slot = CacheSlot::default();
+        entries.of.insert(generation, CachedStream { slot: slot.clone(), is_used: true });
         let gone = entries.make_room(self.max);
         show(entries.of.len());
         drop(entries);
@@ -110,7 +110,7 @@ fn show(streams: usize) {
     metrics::gauge!("tertulia_streams_loaded").set(streams as f64);
 }
 
-impl Entries {
+impl CachedStreams {
     fn note_drawn(&mut self, cell: &StreamCell) {
         let drawn = cell.decide(|stream| stream.minted());
         if drawn > 0 {
@@ -141,7 +141,9 @@ impl Entries {
                     cell.iter().for_each(|cell| self.note_drawn(cell));
                     gone.extend(cell);
                 }
-                Err(slot) => drop(self.of.insert(generation, Entry { slot, is_used: false })),
+                Err(slot) => {
+                    drop(self.of.insert(generation, CachedStream { slot, is_used: false }))
+                }
             }
         }
         gone
@@ -150,7 +152,7 @@ impl Entries {
 
 /// Takes the cell out of a slot if nothing else refers to either; else returns the slot as it was. Timers
 /// hold weak references to cells, which are void from here on.
-fn take_idle(slot: Slot) -> Result<Option<StreamCell>, Slot> {
+fn take_idle(slot: CacheSlot) -> Result<Option<StreamCell>, CacheSlot> {
     let Some(cell) = Arc::try_unwrap(slot)?.into_inner() else { return Ok(None) };
     Arc::try_unwrap(cell).map(Some).map_err(|cell| Arc::new(OnceCell::from(cell)))
 }

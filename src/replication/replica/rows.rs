@@ -50,9 +50,9 @@ fn push_dot(key: &mut Vec<u8>, dot: Dot) {
 }
 
 /// Reads numbers off a key.
-struct Reading<'a>(&'a [u8]);
+struct KeyParser<'a>(&'a [u8]);
 
-impl Reading<'_> {
+impl KeyParser<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, tail) = self.0.split_first_chunk::<N>()?;
         self.0 = tail;
@@ -114,7 +114,7 @@ pub fn open_key(stream: Generation, reader: SubscriptionId, place: Place) -> Vec
 
 /// The place that follows a key's first bytes; `None` when they name none.
 fn place_after(key: &[u8], skip: usize) -> Option<Place> {
-    let mut rest = Reading(key.get(skip..)?);
+    let mut rest = KeyParser(key.get(skip..)?);
     let place = rest.place()?;
     rest.0.is_empty().then_some(place)
 }
@@ -136,7 +136,7 @@ pub fn reader_of(key: &[u8]) -> Option<SubscriptionId> {
 
 /// The dot that a mark's key names.
 pub fn marked_dot(key: &[u8]) -> Option<Dot> {
-    let mut rest = Reading(key.get(16..)?);
+    let mut rest = KeyParser(key.get(16..)?);
     let dot = rest.dot()?;
     rest.0.is_empty().then_some(dot)
 }
@@ -190,7 +190,7 @@ pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u
 
 /// The reader and message that a reason's key names; `None`: it is an attempt's.
 pub fn reason_of(key: &[u8]) -> Option<(SubscriptionId, Dot)> {
-    let mut rest = Reading(key.get(32..)?);
+    let mut rest = KeyParser(key.get(32..)?);
     let dot = rest.dot()?;
     (rest.0 == [REASON]).then_some((reader_of(key)?, dot))
 }

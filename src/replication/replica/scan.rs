@@ -264,7 +264,7 @@ fn load_open(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result<(
 }
 
 /// Places, rising, and the one after which the next page begins; `None`: there are no more.
-pub type Page = (Vec<Place>, Option<Place>);
+pub type PlacePage = (Vec<Place>, Option<Place>);
 
 /// Up to `limit` places of a reader after the given one, or from its first; those of damaged rows among
 /// them come on top.
@@ -277,7 +277,7 @@ pub fn places(
     reader: SubscriptionId,
     after: Option<Place>,
     limit: usize,
-) -> Result<Page, LoadError> {
+) -> Result<PlacePage, LoadError> {
     let queue = reader == SubscriptionId::QUEUE;
     let (table, (first, last)) = if queue {
         (Table::Messages, whole(stream))

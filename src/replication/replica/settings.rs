@@ -6,7 +6,7 @@ use crate::base::rules::{Rule, rule_on};
 use crate::metadata::Catalog;
 use crate::protocol::lease::Rules;
 use crate::protocol::record::{
-    Ending, Ordering, QueueConfig, State, SubscriptionConfig, TopicConfig, Value,
+    Ending, Ordering, QueueConfig, RecordState, SubscriptionConfig, TopicConfig, Value,
 };
 use crate::protocol::stream::{Bounds, StreamKind};
 
@@ -101,7 +101,7 @@ pub(in crate::replication) fn is_discarded(catalog: &Catalog, generation: Genera
         Value::Topic(topic) => topic.ending,
         _ => return false,
     };
-    record.state == State::Sealed && ending == Ending::Discard
+    record.state == RecordState::Sealed && ending == Ending::Discard
 }
 
 /// Whether a queue makes dead letters of its expired messages.

@@ -22,12 +22,12 @@ pub type Digests = BTreeMap<Generation, u64>;
 /// The digests of this node's streams by slot. Bounded by the streams there are.
 #[derive(Debug, Default)]
 pub(in crate::replication) struct Slots {
-    of: BTreeMap<Placed, Slot>,
+    of: BTreeMap<Placed, SlotDigest>,
     placed: BTreeMap<Generation, Placed>,
 }
 
 #[derive(Debug, Default)]
-struct Slot {
+struct SlotDigest {
     /// Combines the digests of all its streams.
     digest: u64,
     streams: Digests,

@@ -14,10 +14,10 @@ struct Watched {
     /// Streams by the time of their next change, on the service clock in ms.
     order: BTreeSet<(u64, Generation)>,
     /// The entry of each stream in `order`.
-    streams: BTreeMap<Generation, Entry>,
+    streams: BTreeMap<Generation, Timer>,
 }
 
-struct Entry {
+struct Timer {
     at_ms: u64,
     cell: Weak<StreamCell>,
     left_over: Arc<LeftOver>,
@@ -50,7 +50,7 @@ impl Timers {
             watched.order.remove(&(at_ms, cell.generation));
         }
         let left_over = cell.left_over().clone();
-        let entry = Entry { at_ms: until_ms, cell: Arc::downgrade(cell), left_over };
+        let entry = Timer { at_ms: until_ms, cell: Arc::downgrade(cell), left_over };
         watched.streams.insert(cell.generation, entry);
         watched.order.insert((until_ms, cell.generation));
         if watched.order.first() == Some(&(until_ms, cell.generation)) {
@@ -70,7 +70,7 @@ impl Timers {
             && at <= now_ms
         {
             watched.order.pop_first();
-            if let Some(Entry { cell, left_over, .. }) = watched.streams.remove(&generation) {
+            if let Some(Timer { cell, left_over, .. }) = watched.streams.remove(&generation) {
                 match cell.upgrade() {
                     Some(cell) => due.push(cell),
                     // The stream was evicted. The worker that handles leftovers loads it, which wakes it.

@@ -15,12 +15,12 @@ use tokio::time::Instant;
 #[derive(Debug, Default)]
 pub struct Unrepaired {
     changed: Lock<BTreeSet<Generation>>,
-    with: Lock<BTreeMap<NodeId, Due>>,
+    with: Lock<BTreeMap<NodeId, RepairsDue>>,
 }
 
 /// What is to be compared with one peer.
 #[derive(Debug, Default)]
-struct Due {
+struct RepairsDue {
     /// The streams that are to be compared, and since when.
     streams: BTreeMap<Generation, Instant>,
     /// The streams that are being compared now, and since when they were due.
@@ -68,7 +68,7 @@ impl Unrepaired {
         max: usize,
     ) -> BTreeMap<Generation, Instant> {
         let mut with = self.with.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(Due { streams, asked, last, .. }) = with.get_mut(&peer) else {
+        let Some(RepairsDue { streams, asked, last, .. }) = with.get_mut(&peer) else {
             return BTreeMap::new();
         };
         let behind = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
     use crate::base::rng::SystemRng;
     use crate::security::keys::tests::golden_keys;
-    use crate::security::{Certificate, ClientCa, ClusterSecret, Shown};
+    use crate::security::{Certificate, ClientCa, ClusterSecret, ShownCertificate};
     use rustls_pki_types::pem::PemObject as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
@@ -223,7 +223,7 @@ mod tests {
         let issued = ca.issue(&[HOST.to_owned()], 1_800_000_000_000, &SystemRng).unwrap();
         let shown =
             Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes()).unwrap();
-        let mut web = super::super::server_config(Shown::new(&shown)).unwrap();
+        let mut web = super::super::server_config(ShownCertificate::new(&shown)).unwrap();
         web.alpn_protocols = vec![PROTOCOL.to_vec()];
         let refused = meet(node.client_config(), Arc::new(web)).await.unwrap_err();
         assert!(refused.to_string().contains("UnknownIssuer"), "{refused}");

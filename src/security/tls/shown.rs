@@ -42,9 +42,9 @@ impl Certificate {
 }
 
 /// What handshakes of one listener show. Connections that stand keep what they were shown.
-pub struct Shown(RwLock<Arc<CertifiedKey>>);
+pub struct ShownCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl Shown {
+impl ShownCertificate {
     /// Begins with a certificate.
     #[must_use]
     pub fn new(first: &Certificate) -> Arc<Self> {
@@ -57,14 +57,14 @@ impl Shown {
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for ShownCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.read().unwrap_or_else(PoisonError::into_inner).clone())
     }
 }
 
 /// Without the key.
-impl std::fmt::Debug for Shown {
+impl std::fmt::Debug for ShownCertificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Shown")
     }

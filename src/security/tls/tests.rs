@@ -44,7 +44,7 @@ fn handshake(
     let mut client = ClientConnection::new(Arc::new(config), name)?;
     let certificate =
         Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes()).unwrap();
-    let server = server_config(Shown::new(&certificate)).unwrap();
+    let server = server_config(ShownCertificate::new(&certificate)).unwrap();
     let mut server = ServerConnection::new(Arc::new(server))?;
     while client.is_handshaking() || server.is_handshaking() {
         let mut wire = Vec::new();

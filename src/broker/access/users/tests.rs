@@ -59,7 +59,7 @@ async fn one_of_several_concurrent_first_users_becomes_administrator() {
 async fn a_promotion_to_first_administrator_is_finished_after_a_crash() {
     let broker = broker();
     let name = UserName::parse("ana").unwrap();
-    broker.access.create_user(&name, PASSWORD, Standing::Trusted, HERE).await.unwrap();
+    broker.access.create_user(&name, PASSWORD, UserStanding::Trusted, HERE).await.unwrap();
     let ana = broker.records.catalog.user(&name).unwrap().user().unwrap().id;
     let key = RecordKey::new(Kind::FirstAdmin, Vec::new());
     broker.access.create(&key, Value::FirstAdmin(ana)).await.unwrap();
@@ -71,12 +71,12 @@ async fn a_promotion_to_first_administrator_is_finished_after_a_crash() {
 #[tokio::test]
 async fn the_sweep_makes_the_oldest_user_administrator_after_a_crash() {
     let (broker, clock) = broker_with(BrokerSettings {
-        registration: crate::config::Registration::Open,
+        registration: crate::config::RegistrationPolicy::Open,
         admin_configured: false,
     });
     for name in ["zoe", "ana"] {
         let name = UserName::parse(name).unwrap();
-        broker.access.create_user(&name, PASSWORD, Standing::Trusted, HERE).await.unwrap();
+        broker.access.create_user(&name, PASSWORD, UserStanding::Trusted, HERE).await.unwrap();
         clock.advance_ms(1);
     }
     assert_eq!(broker.records.catalog.count_admins(), 0);
@@ -88,8 +88,10 @@ async fn the_sweep_makes_the_oldest_user_administrator_after_a_crash() {
 
 #[tokio::test]
 async fn with_a_configured_administrator_the_first_user_is_none() {
-    let settings =
-        BrokerSettings { registration: crate::config::Registration::Open, admin_configured: true };
+    let settings = BrokerSettings {
+        registration: crate::config::RegistrationPolicy::Open,
+        admin_configured: true,
+    };
     let (broker, _) = broker_with(settings);
     assert!(!user(&broker, "ana").await.admin);
     let entry = |name: &str| broker.records.catalog.user(&UserName::parse(name).unwrap()).unwrap();
@@ -146,7 +148,7 @@ async fn a_name_is_taken_once_also_at_once() {
 #[tokio::test]
 async fn closed_registration_is_for_administrators() {
     let settings = BrokerSettings {
-        registration: crate::config::Registration::Closed,
+        registration: crate::config::RegistrationPolicy::Closed,
         admin_configured: true,
     };
     let (broker, _) = broker_with(settings);
@@ -418,12 +420,12 @@ async fn a_deleted_caller_sees_neither_itself_nor_the_next_user_of_its_name() {
 
 #[tokio::test]
 async fn from_another_machine_only_the_setup_token_makes_an_administrator_and_only_once() {
-    use crate::config::Registration::{Auto, Closed, Open};
+    use crate::config::RegistrationPolicy::{Auto, Closed, Open};
     for registration in [Auto, Closed, Open] {
         let (broker, _) = broker_with(BrokerSettings { registration, admin_configured: false });
         let access = &broker.access;
         let register = async |token, name| {
-            let far = Origin { is_local: false, ..THERE.into() };
+            let far = RequestOrigin { is_local: false, ..THERE.into() };
             let made = access.register_with(token, None, far, name, PASSWORD).await;
             made.map(|user| user.value.admin)
         };
@@ -441,7 +443,7 @@ async fn from_another_machine_only_the_setup_token_makes_an_administrator_and_on
 
 #[tokio::test]
 async fn of_several_that_show_the_setup_token_at_once_one_is_registered() {
-    let registration = crate::config::Registration::Closed;
+    let registration = crate::config::RegistrationPolicy::Closed;
     let (broker, _) = broker_with(BrokerSettings { registration, admin_configured: false });
     let token = broker.access.keys.setup_token();
     let register =

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::messages::redrive::{Letters, Redriven};
+use crate::broker::messages::redrive::{Letters, RedriveReport};
 use crate::broker::messages::send::{Due, SendStatus};
 use crate::broker::testing::{broker, broker_and_clock, fault, user};
 use crate::broker::{
@@ -273,7 +273,7 @@ async fn dead_letters_are_driven_back_the_oldest_first() {
     assert!(receive(&broker, &ana, 3).await.is_empty());
     assert_eq!(
         broker.messages.redrive(&ana, Q, Letters::Oldest(2)).await,
-        Ok(Redriven { moved: 2, remaining: 1, skipped: 0 })
+        Ok(RedriveReport { moved: 2, remaining: 1, skipped: 0 })
     );
     let got = receive(&broker, &ana, 3).await;
     let bodies: Vec<_> = got.iter().map(|m| m.content.body.clone()).collect();
@@ -281,11 +281,11 @@ async fn dead_letters_are_driven_back_the_oldest_first() {
     assert!(got.iter().all(|m| m.failure_count == 0 && m.content.died.is_none()));
     assert_eq!(
         broker.messages.redrive(&ana, Q, Letters::Oldest(1_000)).await,
-        Ok(Redriven { moved: 1, remaining: 0, skipped: 0 })
+        Ok(RedriveReport { moved: 1, remaining: 0, skipped: 0 })
     );
     assert_eq!(
         broker.messages.redrive(&ana, Q, Letters::Oldest(1_000)).await,
-        Ok(Redriven { moved: 0, remaining: 0, skipped: 0 })
+        Ok(RedriveReport { moved: 0, remaining: 0, skipped: 0 })
     );
 }
 

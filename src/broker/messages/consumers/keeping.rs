@@ -1,6 +1,6 @@
 //! The leases that a consumer holds: how they are updated, checked and given back.
 
-use super::{Farewell, LeaseKey, PushedLease, Shared};
+use super::{ConsumerState, Farewell, LeaseKey, PushedLease};
 use crate::base::ids::{Generation, SubscriptionId};
 use crate::broker::messages::consumers::End;
 use crate::broker::messages::receipts::Receipt;
@@ -9,7 +9,7 @@ use crate::protocol::stream::held_ms;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-impl Shared {
+impl ConsumerState {
     /// Notes that a lease was extended and ends that long from now.
     pub(super) fn extended(&self, key: &LeaseKey, lease_ms: u64) {
         let ends_ms = self.now_ms() + lease_ms;

@@ -3,7 +3,7 @@
 //! A consumer ends with its connection, so the renewals do too. They also end after the source's
 //! `max_renewal_seconds`: a worker that hangs on a live connection must not keep a message for ever.
 
-use super::{LeaseKey, PushedLease, Shared};
+use super::{ConsumerState, LeaseKey, PushedLease};
 use crate::base::limits::{CONSUMER_PERIOD, SETTLEMENT_BATCH_MAX};
 use crate::broker::messages::sources::Reading;
 use crate::protocol::op::SettleAction;
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// Renews a consumer's leases until the consumer is gone. Sleeps while it has none.
-pub(super) async fn run(consumer: Weak<Shared>, pushed: Arc<Notify>) {
+pub(super) async fn run(consumer: Weak<ConsumerState>, pushed: Arc<Notify>) {
     while let Some(shortest_ms) = consumer.upgrade().map(|it| it.shortest_lease_ms()) {
         let Some(shortest_ms) = shortest_ms else {
             pushed.notified().await;
@@ -48,7 +48,7 @@ impl PushedLease {
     }
 }
 
-impl Shared {
+impl ConsumerState {
     fn shortest_lease_ms(&self) -> Option<u64> {
         self.lock().unsettled.values().map(|held| held.lease_ms).min()
     }

@@ -31,7 +31,7 @@ impl SourceName {
 
 /// How many messages may come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Window {
+pub enum FlowControl {
     /// At most so many unsettled at a time; each settled one makes room.
     Unsettled(usize),
     /// So many, and more as credit is added.
@@ -46,7 +46,7 @@ pub struct ConsumerTerms {
     /// Seconds of each lease; the source's where absent.
     pub lease_seconds: Option<i32>,
     /// How many.
-    pub window: Window,
+    pub window: FlowControl,
 }
 
 /// Why a consumer gets nothing more.

@@ -9,7 +9,7 @@ use crate::broker::{
     UserPatch,
 };
 use crate::metadata::Draft;
-use crate::protocol::record::{Ending, State};
+use crate::protocol::record::{Ending, RecordState};
 use futures_util::poll;
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ async fn seal<T: Object>(broker: &Broker, name: &str) {
     let key = T::key(name).unwrap();
     let latest = broker.records.catalog.get(&key).unwrap();
     let value = T::of(&latest.value).unwrap().clone().with_ending(Ending::IfEmpty).into_value();
-    let next = Draft { generation: latest.generation, state: State::Sealed, value };
+    let next = Draft { generation: latest.generation, state: RecordState::Sealed, value };
     broker.records.registers.change(key, latest.version, next).await.unwrap();
 }
 

@@ -31,12 +31,12 @@ async fn grant(broker: &Broker, by: &Caller, queue: &str, to: &str, right: Right
 }
 
 /// Puts the queue's record into another state, as deletions do.
-async fn put_state(broker: &Broker, queue: &str, state: State, draining: bool) {
+async fn put_state(broker: &Broker, queue: &str, state: RecordState, draining: bool) {
     let key = queue_key(&QueueName::parse(queue).unwrap());
     let latest = broker.records.catalog.get(&key).unwrap();
     let ending = if draining { Ending::Drain } else { Ending::No };
     let queue = Queue { ending, ..latest.queue().unwrap().clone() };
-    let value = if state == State::Free { Value::Nothing } else { Value::Queue(queue) };
+    let value = if state == RecordState::Free { Value::Nothing } else { Value::Queue(queue) };
     let next = Draft { generation: latest.generation, state, value };
     broker.records.registers.change(key, latest.version, next).await.unwrap();
 }
@@ -128,10 +128,10 @@ async fn a_queue_on_its_way_out_keeps_its_name_until_it_is_free() {
     let (_, first) = broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let put = |by| broker.objects.put_queue(by, "q", QueueChange::default());
     let taken = Refusal::NameTaken { what: "queue" };
-    put_state(&broker, "q", State::Live, true).await;
+    put_state(&broker, "q", RecordState::Live, true).await;
     assert_eq!(put(&ana).await, Err(Refusal::Draining));
     assert_eq!(put(&eva).await, Err(taken.clone()));
-    put_state(&broker, "q", State::Sealed, true).await;
+    put_state(&broker, "q", RecordState::Sealed, true).await;
     for by in [&ana, &eva, &root] {
         assert_eq!(put(by).await, Err(taken.clone()));
         assert_eq!(broker.objects.get_queue(by, "q").await, Err(Refusal::QueueNotFound));
@@ -267,7 +267,7 @@ async fn a_user_has_at_most_10000_queues() {
     let queues = (1..QUEUES_PER_USER_MAX).map(|n| {
         let generation = Generation::random(&*broker.objects.rng);
         let value = Value::Queue(made.value.clone());
-        let next = Draft { generation, state: State::Live, value };
+        let next = Draft { generation, state: RecordState::Live, value };
         broker.records.registers.change(RecordKey::new(Kind::Queue, format!("x{n}")), 0, next)
     });
     for change in queues {

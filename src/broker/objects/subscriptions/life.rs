@@ -40,7 +40,7 @@ impl Objects {
         for (key, record) in self.catalog.starting() {
             let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
             // A subscription of a topic that is being deleted ends with the topic.
-            let live = topic.flatten().is_some_and(|(_, it)| it.state == State::Live);
+            let live = topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
             if live && let Err(refusal) = self.start_reading(&key, &record).await {
                 tracing::warn!(subscription = name_of(&key), ?refusal, "it has to wait");
             }
@@ -68,7 +68,8 @@ impl Objects {
         for (key, generation) in [Some(topic), target].into_iter().flatten() {
             let is_gone = || {
                 let latest = self.catalog.get(&key);
-                latest.is_some_and(|it| it.state == State::Free || it.generation != generation)
+                latest
+                    .is_some_and(|it| it.state == RecordState::Free || it.generation != generation)
             };
             if is_gone() && self.registers.confirm(&key).await.is_ok() && is_gone() {
                 return true;
@@ -95,7 +96,7 @@ impl Objects {
             let latest = latest.filter(|it| it.generation == generation);
             let latest = latest.ok_or(Refusal::SubscriptionNotFound)?;
             match latest.subscription() {
-                Some(live) => Ok(Step::Write(draft(generation, State::Sealed, live.clone()))),
+                Some(live) => Ok(Step::Write(draft(generation, RecordState::Sealed, live.clone()))),
                 None => Ok(Step::Keep(Arc::clone(latest))),
             }
         };
@@ -117,7 +118,7 @@ impl Objects {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             let active = Subscription { phase: Phase::Active, ..subscription.clone() };
-            Ok(Step::Write(draft(latest.generation, State::Live, active)))
+            Ok(Step::Write(draft(latest.generation, RecordState::Live, active)))
         };
         let activated = match self.begin_reading(starting).await {
             Ok(()) => self.records.alter(key, rule).await,
@@ -141,7 +142,7 @@ impl Objects {
     ) -> BrokerResult<()> {
         self.end_reading(key, sealed).await?;
         let rule = |latest: Option<&Arc<Record>>| match latest {
-            Some(it) if it.generation == sealed.generation && it.state == State::Sealed => {
+            Some(it) if it.generation == sealed.generation && it.state == RecordState::Sealed => {
                 Ok(Step::Write(free_draft(it)))
             }
             _ => Ok(Step::Keep(Arc::clone(sealed))),
@@ -159,7 +160,7 @@ impl Objects {
         let Some(subscription) = record.subscription() else { return Ok(()) };
         let is_live = |generation| {
             let stream = self.catalog.stream_by_generation(generation);
-            stream.is_some_and(|(_, record)| record.state == State::Live)
+            stream.is_some_and(|(_, record)| record.state == RecordState::Live)
         };
         let target = subscription.deliver_to.as_ref();
         let refusal = if self.catalog.user_by_id(subscription.owner).is_none() {

@@ -22,7 +22,7 @@ impl Objects {
     ) -> Option<(Arc<Record>, StreamRef)> {
         let Value::Subscription(value) = &subscription.value else { return None };
         let (_, record) = self.catalog.stream_by_generation(value.topic)?;
-        let topic = Topic::of(&record.value).filter(|_| record.state == State::Live)?;
+        let topic = Topic::of(&record.value).filter(|_| record.state == RecordState::Live)?;
         let stream = self.stream_of(&record, topic).ok()?;
         Some((record, stream))
     }
@@ -155,7 +155,7 @@ impl Objects {
             }
             set.version += 1;
             let value = Value::Readers(set);
-            Ok(Step::Write(Draft { generation: topic, state: State::Live, value }))
+            Ok(Step::Write(Draft { generation: topic, state: RecordState::Live, value }))
         };
         let decided = self.records.alter(&readers_key(topic), rule).await?;
         let Value::Readers(set) = &decided.value else { return Err(Refusal::Internal) };

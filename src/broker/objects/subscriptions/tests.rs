@@ -51,12 +51,12 @@ fn key(name: &str) -> RecordKey {
     RecordKey::subscription("news", name)
 }
 
-fn state(broker: &Broker, name: &str) -> State {
+fn state(broker: &Broker, name: &str) -> RecordState {
     broker.records.catalog.get(&key(name)).unwrap().state
 }
 
 /// Puts a subscription's record where a crash may leave it.
-async fn leave(broker: &Broker, name: &str, state: State, phase: Phase) {
+async fn leave(broker: &Broker, name: &str, state: RecordState, phase: Phase) {
     let latest = broker.records.catalog.get(&key(name)).unwrap();
     let next = Subscription { phase, ..latest.subscription().unwrap().clone() };
     let next = draft(latest.generation, state, next);
@@ -64,10 +64,10 @@ async fn leave(broker: &Broker, name: &str, state: State, phase: Phase) {
 }
 
 /// Leaves a queue or topic in a state of its deletion, and nothing else done.
-async fn abandon(broker: &Broker, key: &RecordKey, state: State) {
+async fn abandon(broker: &Broker, key: &RecordKey, state: RecordState) {
     let latest = broker.records.catalog.get(key).unwrap();
     let value = match &latest.value {
-        _ if state == State::Free => Value::Nothing,
+        _ if state == RecordState::Free => Value::Nothing,
         Value::Queue(queue) => Value::Queue(queue.clone().with_ending(Ending::Discard)),
         Value::Topic(topic) => Value::Topic(topic.clone().with_ending(Ending::Discard)),
         other => panic!("{other:?}"),
@@ -266,7 +266,7 @@ async fn a_topic_has_at_most_1000_subscriptions() {
     let made = put(&broker, &eva, "s", &none()).await;
     for n in 1..SUBSCRIPTIONS_PER_TOPIC_MAX {
         let subscription = made.subscription().unwrap().clone();
-        let next = draft(Generation::random(&*broker.objects.rng), State::Live, subscription);
+        let next = draft(Generation::random(&*broker.objects.rng), RecordState::Live, subscription);
         broker.records.registers.change(key(&format!("x{n}")), 0, next).await.unwrap();
     }
     let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
@@ -283,7 +283,7 @@ async fn any_request_that_finds_a_starting_subscription_completes_it() {
     put(&broker, &eva, "a", &none()).await;
     let phase = || broker.records.catalog.get(&key("a")).unwrap().subscription().unwrap().phase;
     for reader in 0..4 {
-        leave(&broker, "a", State::Live, Phase::Starting).await;
+        leave(&broker, "a", RecordState::Live, Phase::Starting).await;
         assert_eq!(broker.records.catalog.starting().len(), 1);
         match reader {
             0 => drop(broker.objects.get_subscription(&ana, "news", "a").await.unwrap()),
@@ -309,13 +309,13 @@ async fn the_worker_completes_a_subscriptions_deletion() {
     let (broker, _, _, eva) = scene().await;
     for phase in [Phase::Starting, Phase::Active] {
         put(&broker, &eva, "a", &none()).await;
-        leave(&broker, "a", State::Sealed, phase).await;
+        leave(&broker, "a", RecordState::Sealed, phase).await;
         let gone = broker.objects.get_subscription(&eva, "news", "a").await;
         assert_eq!(gone, Err(Refusal::SubscriptionNotFound));
         let refused = broker.objects.put_subscription(&eva, "news", "a", &none()).await;
         assert_eq!(refused, Err(Refusal::NameTaken { what: "subscription" }));
         broker.objects.finish_deletions().await;
-        assert_eq!(state(&broker, "a"), State::Free);
+        assert_eq!(state(&broker, "a"), RecordState::Free);
     }
 }
 
@@ -331,16 +331,16 @@ async fn a_queue_takes_along_what_delivers_into_it() {
             0 => {
                 broker.objects.delete_queue(&eva, "evas", Messages::Discard, None).await.unwrap();
                 // Ended by the deletion itself, without the worker.
-                assert_eq!(state(&broker, "link"), State::Free);
+                assert_eq!(state(&broker, "link"), RecordState::Free);
             }
-            1 => abandon(&broker, &queue_key, State::Sealed).await,
+            1 => abandon(&broker, &queue_key, RecordState::Sealed).await,
             // As if the subscription had been written by a request that read the queue before its deletion.
-            _ => abandon(&broker, &queue_key, State::Free).await,
+            _ => abandon(&broker, &queue_key, RecordState::Free).await,
         }
         broker.objects.finish_deletions().await;
-        assert_eq!(broker.records.catalog.get(&queue_key).unwrap().state, State::Free);
-        assert_eq!(state(&broker, "link"), State::Free, "step {step}");
-        assert_eq!(state(&broker, "other"), State::Live);
+        assert_eq!(broker.records.catalog.get(&queue_key).unwrap().state, RecordState::Free);
+        assert_eq!(state(&broker, "link"), RecordState::Free, "step {step}");
+        assert_eq!(state(&broker, "other"), RecordState::Live);
         broker.objects.delete_subscription(&eva, "news", "other", None).await.unwrap();
         broker.objects.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
     }
@@ -353,7 +353,7 @@ async fn f17_a_topic_made_again_starts_with_no_subscriptions() {
     let old = put(&broker, &eva, "a", &none()).await;
     put(&broker, &eva, "b", &none()).await;
     // As if the subscriptions had been written by requests that read the topic before its deletion.
-    abandon(&broker, &topic_key, State::Free).await;
+    abandon(&broker, &topic_key, RecordState::Free).await;
     let (_, again) = broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     broker.objects.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
     assert_eq!(names(&broker, &ana).await, "");
@@ -365,7 +365,7 @@ async fn f17_a_topic_made_again_starts_with_no_subscriptions() {
     assert_ne!(new.generation, old.generation);
     broker.objects.end_subscription(&key("a"), &old).await.unwrap();
     broker.objects.finish_deletions().await;
-    assert_eq!((state(&broker, "a"), state(&broker, "b")), (State::Live, State::Free));
+    assert_eq!((state(&broker, "a"), state(&broker, "b")), (RecordState::Live, RecordState::Free));
     assert_eq!(names(&broker, &ana).await, "a");
 }
 
@@ -374,7 +374,7 @@ async fn what_a_user_made_goes_with_the_user() {
     let (broker, root, ana, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
     broker.objects.delete_user(&eva, "me", Owned::Delete, None).await.unwrap();
-    assert_eq!(state(&broker, "a"), State::Free);
+    assert_eq!(state(&broker, "a"), RecordState::Free);
     // A crash came between the user's record and the subscription's.
     let leo = user(&broker, "leo").await;
     put(&broker, &leo, "b", &none()).await;
@@ -382,7 +382,10 @@ async fn what_a_user_made_goes_with_the_user() {
     assert_eq!(names(&broker, &ana).await, "b");
     broker.access.has_long_missed(leo.user);
     broker.objects.finish_deletions().await;
-    assert_eq!((state(&broker, "b"), names(&broker, &root).await.as_str()), (State::Free, ""));
+    assert_eq!(
+        (state(&broker, "b"), names(&broker, &root).await.as_str()),
+        (RecordState::Free, "")
+    );
     let refused = broker.objects.put_subscription(&leo, "news", "c", &none()).await;
     assert!(refused.is_err());
 }
@@ -441,7 +444,7 @@ async fn r45_a_user_that_lost_the_subscribe_right_sees_no_message() {
 async fn r36_what_ended_before_it_had_begun_is_no_reader() {
     let (broker, _, _, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
-    leave(&broker, "a", State::Live, Phase::Starting).await;
+    leave(&broker, "a", RecordState::Live, Phase::Starting).await;
     let starting = broker.records.catalog.get(&key("a")).unwrap();
     broker.objects.delete_subscription(&eva, "news", "a", None).await.unwrap();
     let started = broker.objects.started(&key("a"), starting.clone()).await;

@@ -25,8 +25,11 @@ fn key(name: &str) -> RecordKey {
 async fn seal(broker: &Broker, name: &str, ending: Ending) {
     let latest = broker.records.catalog.get(&key(name)).unwrap();
     let topic = latest.topic().unwrap().clone().with_ending(ending);
-    let next =
-        Draft { generation: latest.generation, state: State::Sealed, value: Value::Topic(topic) };
+    let next = Draft {
+        generation: latest.generation,
+        state: RecordState::Sealed,
+        value: Value::Topic(topic),
+    };
     broker.records.registers.change(key(name), latest.version, next).await.unwrap();
 }
 
@@ -183,11 +186,11 @@ async fn f5_a_deletion_is_completed_from_wherever_it_stands() {
         // The second crash came after some of its subscriptions were freed.
         broker.records.free(&RecordKey::subscription("news", "a")).await.unwrap();
         broker.objects.finish_deletions().await;
-        assert_eq!(broker.records.catalog.get(&key("news")).unwrap().state, State::Free);
+        assert_eq!(broker.records.catalog.get(&key("news")).unwrap().state, RecordState::Free);
         for name in ["a", "b"] {
             let record =
                 broker.records.catalog.get(&RecordKey::subscription("news", name)).unwrap();
-            assert_eq!(record.state, State::Free);
+            assert_eq!(record.state, RecordState::Free);
         }
         assert!(
             broker.records.catalog.sealed().is_empty()
@@ -199,7 +202,7 @@ async fn f5_a_deletion_is_completed_from_wherever_it_stands() {
     broker.objects.delete_topic(&ana, "news", true, None).await.unwrap();
     // Freed by the deletion itself, without the worker.
     let freed = broker.records.catalog.get(&RecordKey::subscription("news", "a")).unwrap();
-    assert_eq!(freed.state, State::Free);
+    assert_eq!(freed.state, RecordState::Free);
     assert_eq!(broker.objects.get_topic(&ana, "news").await, Err(Refusal::TopicNotFound));
     let (_, again) = broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     assert_eq!(broker.objects.count_subscriptions(&again.record), 0);

@@ -152,7 +152,7 @@ fn two_receivers_do_not_pick_the_same_dead_letter() {
         bench.settle(item, poison, 0);
     }
     let all = bench.stream.dead(Q, None, 9);
-    let places = |picked: Vec<Picked>| picked.into_iter().map(|(place, _)| place).collect();
+    let places = |picked: Vec<PickedMessage>| picked.into_iter().map(|(place, _)| place).collect();
     let first: Vec<Place> = places(bench.stream.pick_dead(Q, 2));
     let second: Vec<Place> = places(bench.stream.pick_dead(Q, 2));
     assert_eq!((&first[..], &second[..]), (&all[..2], &all[2..]));
