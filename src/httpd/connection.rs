@@ -1,25 +1,26 @@
 //! One connection: handshake, protocol, requests, end.
 
-use super::answers::{AnswerBody, until_stalled};
+use super::answers::AnswerBody;
+use super::http2::Http2Connection;
 use super::io::{Answering, Guarded, Refuse};
 use super::upgraded::Upgrades;
 use super::{App, Options, refusal, tls};
 use crate::base::connections::Admitted;
-use crate::base::limits::HTTP2_WINDOW_BYTES;
 use crate::base::memory::Account;
 use crate::base::seams::{ByteStream, Spawn};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use http_body_util::BodyExt as _;
 use http_body_util::combinators::BoxBody;
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use poem::http::header::{CONNECTION, HeaderName, HeaderValue};
 use poem::http::uri::Scheme;
 use poem::http::{Method, Version};
 use poem::web::{LocalAddr, RemoteAddr};
-use poem::{Addr, Endpoint as _, Request};
+use poem::{Addr, Body, Endpoint as _, Request};
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
@@ -140,14 +141,14 @@ impl Door {
             .timer(TokioTimer::new())
             .header_read_timeout(self.options.idle_time)
             .max_buf_size(self.options.header_bytes_max);
-        let (door, scheme) = (self.clone(), self.scheme());
-        let place = place.clone();
-        let service = service_fn(move |r| {
+        let (door, place) = (self.clone(), place.clone());
+        let service = service_fn(move |request: hyper::Request<Incoming>| {
             // Shared with an upgraded connection, whose bytes are no header either.
             let began = Arc::new(answering.begin());
             let hold = Arc::new((place.clone(), place.0.busy(), began.clone()));
             let (upgrades, busy) = (Upgrades { door: door.clone(), hold }, place.0.busy());
-            let answer = door.clone().answer(r, far, scheme.clone(), Some(upgrades));
+            let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
+            let answer = door.clone().answer(request, far, Some(upgrades));
             answer.map(|answer| {
                 Ok::<_, Infallible>(answer.map(|body| AnswerBody::new(body, (busy, Some(began)))))
             })
@@ -163,37 +164,32 @@ impl Door {
         place: &Arc<OpenConnection>,
     ) -> Ended {
         stream.watch_frames();
-        let mut builder = http2::Builder::new(Executor(self.clone()));
-        // Up to twice the bound there is an answer with a body, above it a bare one.
-        let header_bytes_max = self.options.header_bytes_max.saturating_mul(2);
-        let header_bytes_max = u32::try_from(header_bytes_max).unwrap_or(u32::MAX);
-        builder
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(self.options.http2_streams_max)
-            .max_header_list_size(header_bytes_max)
-            .initial_connection_window_size(HTTP2_WINDOW_BYTES)
-            .keep_alive_interval(HTTP2_PING_PERIOD)
-            .keep_alive_timeout(HTTP2_PING_TIME);
-        let (door, scheme) = (self.clone(), self.scheme());
-        let service = service_fn(move |r| {
-            let (answer, busy) =
-                (door.clone().answer(r, far, scheme.clone(), None), place.0.busy());
-            answer.map(|it| Ok::<_, Infallible>(it.map(|body| AnswerBody::new(body, (busy, None)))))
-        });
-        let connection = builder.serve_connection(TokioIo::new(stream), service);
-        self.drive(connection, Some(&place.0), http2::Connection::graceful_shutdown).await
+        let door = self.clone();
+        let answer = move |request| {
+            let (answer, busy) = (door.clone().answer(request, far, None), place.0.busy());
+            answer.map(|answer| answer.map(|body| AnswerBody::new(body, (busy, None))))
+        };
+        let opening = Http2Connection::open(self, stream, answer);
+        let (connection, silence) =
+            tokio::time::timeout(self.options.header_time, opening).await??;
+        tokio::select! {
+            biased;
+            ended = self.drive(connection, Some(&place.0), Http2Connection::end_gracefully) => ended,
+            () = silence => Err("the client answers no ping".into()),
+        }
     }
 
     /// Drives a connection to its end, its graceful end on `stop`, or until it is cut. `watched`: the
     /// connection also ends when it is idle; hyper sees to that only in HTTP/1.1.
-    async fn drive<C>(
+    async fn drive<C, E>(
         &self,
         connection: C,
         watched: Option<&Admitted>,
         graceful: impl FnOnce(Pin<&mut C>),
     ) -> Ended
     where
-        C: Future<Output = hyper::Result<()>>,
+        C: Future<Output = Result<(), E>>,
+        E: std::error::Error + Send + Sync + 'static,
     {
         let idle_for = async |time| match watched {
             Some(admitted) => admitted.idle_for(time).await,
@@ -213,21 +209,18 @@ impl Door {
         }
     }
 
-    fn scheme(&self) -> Scheme {
-        if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP }
-    }
-
     async fn answer(
         self: Arc<Self>,
-        request: hyper::Request<Incoming>,
+        request: hyper::Request<Body>,
         far: SocketAddr,
-        scheme: Scheme,
         upgrades: Option<Upgrades>,
     ) -> hyper::Response<BoxBody<Bytes, io::Error>> {
         let is_http2 = request.version() == Version::HTTP_2;
         let local = LocalAddr(Addr::SocketAddr(self.local));
         let remote = RemoteAddr(Addr::SocketAddr(far));
-        let mut request = Request::from((request, local, remote, scheme));
+        let scheme = if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
+        let (head, body) = request.into_parts();
+        let mut request = Request::from_parts((head, local, remote, scheme).into(), body);
         if let Some(upgrades) = upgrades {
             request.set_data(upgrades);
         }
@@ -249,12 +242,8 @@ impl Door {
 }
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-/// How often a silent HTTP/2 client is pinged.
-const HTTP2_PING_PERIOD: Duration = Duration::from_secs(20);
-/// How long the client has to answer the ping.
-const HTTP2_PING_TIME: Duration = Duration::from_secs(10);
 
-type ClientStream = Guarded<Box<dyn ByteStream>>;
+pub(super) type ClientStream = Guarded<Box<dyn ByteStream>>;
 type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 enum Protocol {
@@ -284,23 +273,4 @@ async fn first_bytes(
         }
     };
     Ok((protocol, Guarded::new(Bytes::from(seen), stream, stall_time, stranger)))
-}
-
-/// Runs the requests of an HTTP/2 connection as tasks of their own, counted and cut like the connection.
-#[derive(Clone)]
-struct Executor(Arc<Door>);
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, request: F) {
-        let (cut, stall_time) = (self.0.cut.clone(), self.0.options.stall_time);
-        // Each future that takes the request over would otherwise hold a copy of it.
-        let request = Box::pin(request);
-        let task = async move {
-            tokio::select! {
-                () = until_stalled(request, stall_time) => {}
-                () = cut.cancelled() => {}
-            }
-        };
-        self.0.spawn.task(Box::pin(self.0.tasks.track_future(task)));
-    }
 }

@@ -1,4 +1,4 @@
-//! The HTTP server: our own accept loop around hyper, driving a poem endpoint.
+//! The HTTP server: our own accept loop around hyper and h2, driving a poem endpoint.
 //!
 //! Knows: connections, TLS handshakes, HTTP/1.1 and HTTP/2, the time and the memory a client may
 //! take before its request is worth an answer.
@@ -14,6 +14,7 @@ pub mod body;
 mod connection;
 mod gzip;
 mod heads;
+mod http2;
 pub mod in_flight;
 mod io;
 pub mod refusal;

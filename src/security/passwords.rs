@@ -13,6 +13,7 @@ use scrypt::{Params, Scrypt, phc::ALG_ID};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Semaphore;
+use unicode_normalization::UnicodeNormalization as _;
 use zeroize::Zeroizing;
 
 const BLOCK_SIZE: u32 = 8;
@@ -113,15 +114,23 @@ impl Passwords {
         let admitted = admitted.try_acquire_owned().map_err(|_| HashersBusy)?;
         let running = Arc::clone(&self.running).acquire_owned().await;
         let running = running.expect("this semaphore is never closed");
-        let password = Zeroizing::new(password.as_bytes().to_vec());
+        let password = composed(password);
         self.hashes.fetch_add(1, Ordering::Relaxed);
         metrics::counter!("tertulia_password_hashes_total").increment(1);
         let work = move || {
             let _held = (admitted, running);
-            work(&password)
+            work(password.as_bytes())
         };
         Ok(blocking(&*self.spawn, work).await)
     }
+}
+
+/// A password in Unicode's form NFC (RFC 8265): keyboards spell `ñ` as one character or as two.
+fn composed(password: &str) -> Zeroizing<String> {
+    // NFC is three times as long at most. A text that grows would leave copies behind.
+    let mut composed = Zeroizing::new(String::with_capacity(3 * password.len()));
+    composed.extend(password.nfc());
+    composed
 }
 
 fn nobody(params: Params, rng: &dyn Rng) -> PasswordHash {
