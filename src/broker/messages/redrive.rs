@@ -35,7 +35,7 @@ pub struct RedriveReport {
     pub moved: i64,
     /// Dead letters that a further redrive may bring back.
     pub remaining: i64,
-    /// Messages that were looked at and stay: they never died, or their origin takes none.
+    /// Messages that were looked at and stay: named ones that never died, and those whose origin takes none.
     pub skipped: i64,
 }
 
@@ -97,7 +97,13 @@ impl Messaging {
         while from.is_queue() {
             let looking =
                 self.operations.browse(&from.stream, from.reader, browse, from.retention_ms);
-            let page = self.or_refusal(&from.address, looking.await).await?;
+            let mut page = self.or_refusal(&from.address, looking.await).await?;
+            let seen = page.items.len();
+            page.items.retain(|seen| seen.content.died.is_some());
+            // A full page without a letter: this is no dead-letter queue, and its backlog is not read.
+            if page.items.is_empty() && seen > 0 {
+                break;
+            }
             let _memory = self.charge(by, page.items.iter().map(|seen| &seen.content))?;
             let left = self.send_back(by, from, page.items, room(done), done).await?;
             if left > 0 || (page.next.is_some() && Instant::now() >= ends) {
