@@ -6,9 +6,9 @@ info:
 
     To try it here: `register_user`, then **Authorize** with *basic* (name and password) or *bearer* (the token of `create_session`, or the secret of an API key). Authorize only one of the two. Then `put_queue`, `send_messages`, `receive_messages`, and `ack_message` with the receipt that you received.
 
-    Everything that fails is an RFC 9457 `application/problem+json`; branch on its `code`. Words in `code`, `status` and `state` may grow: take one you do not know as "other". Optional fields are left out, never null.
+    Everything that fails is an RFC 9457 `application/problem+json`; branch on its `code`. Words in `code`, `status` and `state` may grow: take one you do not know as "other". Answers leave optional fields out; in a request null means the same, except in a PATCH.
 
-    The permanent connection is the WebSocket `GET /v1/connect` (subprotocol `tertulia.v1`). Authenticate by `Authorization`, or within 5 s by the first frame `{"op":"hello","ref":1,"token":"…"}`. Frames are JSON texts. You send `{"op", "ref", …}`: `send` (`queue`, `messages`, `idempotency_key`), `publish` (`topic`, `messages`, `idempotency_key`), `subscribe` (`queue`, or `topic` and `subscription`; `credit` of 1 to 1000, `lease_seconds`), `credit` (`consumer`, `credit`: adds), `unsubscribe` (`consumer`), `ack` (`receipt`), `extend` (`receipt`, `lease_seconds`), `release` (`receipt`, `outcome`, `delay_seconds`, `reason`). Each is answered by `{"ref", "status", "body"}`, status and body of the REST route, in the order in which they are done; `subscribe` by `{"consumer"}`. Messages come as `{"event": "message", "consumer", "message": ReceivedMessage}` while credit lasts; a consumer that may receive no more as `{"event": "ended", "consumer", "problem": Problem}`. Answer pings: after 60 s of silence the node closes. Close with 1000 to hand unsettled messages back without a failure; any other end counts one each. A session that ends closes with 4401; a node that stops sends `{"event": "closing"}` and closes with 1001. A browser's `Origin` must be this node's or listed in `http.cors_origins`.
+    The WebSocket `/v1/connect` has [a page of its own](/docs/websocket).
   version: 0.1.0
   contact:
     name: Tertulia
@@ -857,13 +857,15 @@ paths:
                   retention_seconds: 1209600
                   delay_seconds: 0
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   dedup_seconds: 600
                   max_in_flight: 120000
                   max_bytes: 0
                   ordering: best_effort
                   paused: false
+                  max_renewal_seconds: 1800
+                  dead_letter_expired: false
                 stats:
                   ready: 1
                   leased: 0
@@ -915,13 +917,15 @@ paths:
                   retention_seconds: 1209600
                   delay_seconds: 0
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   dedup_seconds: 600
                   max_in_flight: 120000
                   max_bytes: 0
                   ordering: best_effort
                   paused: false
+                  max_renewal_seconds: 1800
+                  dead_letter_expired: false
                 stats:
                   ready: 1
                   leased: 0
@@ -1016,13 +1020,15 @@ paths:
                   retention_seconds: 1209600
                   delay_seconds: 0
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   dedup_seconds: 600
                   max_in_flight: 120000
                   max_bytes: 0
                   ordering: best_effort
                   paused: false
+                  max_renewal_seconds: 1800
+                  dead_letter_expired: false
                 stats:
                   ready: 1
                   leased: 0
@@ -1120,13 +1126,15 @@ paths:
                   retention_seconds: 1209600
                   delay_seconds: 0
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   dedup_seconds: 600
                   max_in_flight: 120000
                   max_bytes: 0
                   ordering: best_effort
                   paused: false
+                  max_renewal_seconds: 1800
+                  dead_letter_expired: false
                 stats:
                   ready: 1
                   leased: 0
@@ -1316,13 +1324,15 @@ paths:
                     retention_seconds: 1209600
                     delay_seconds: 0
                     max_failures: 10
-                    backoff_min_seconds: 0
+                    backoff_min_seconds: 1
                     backoff_max_seconds: 600
                     dedup_seconds: 600
                     max_in_flight: 120000
                     max_bytes: 0
                     ordering: best_effort
                     paused: false
+                    max_renewal_seconds: 1800
+                    dead_letter_expired: false
                   stats:
                     ready: 1
                     leased: 0
@@ -1351,7 +1361,7 @@ paths:
       - queues
       summary: Purge a queue
       description: |-
-        Takes out everything that was acknowledged to its sender before the call, leased and delayed messages and dead letters too, and nothing that is sent after the answer.
+        Takes out everything that was acknowledged to its sender before the call, leased and delayed messages and dead letters too, and nothing that is sent after the answer. The keys of earlier sends are free again.
 
         Needs: the right `manage` on the queue; owner and administrators have it.
       operationId: purge_queue
@@ -1441,11 +1451,37 @@ paths:
           application/json:
             schema:
               $ref: '#/components/schemas/SendRequest'
-            example:
-              messages:
-              - body: hello
-                attributes:
-                  kind: greeting
+            examples:
+              plain:
+                summary: As simple as it gets
+                value:
+                  messages:
+                  - body: hello
+                    attributes:
+                      kind: greeting
+              delay:
+                summary: Due in a minute
+                value:
+                  messages:
+                  - body: later
+                    delay_seconds: 60
+              key:
+                summary: Stored once, however often it is sent
+                value:
+                  messages:
+                  - body: once
+                    dedup_id: order-17
+              group:
+                summary: In order within its group
+                value:
+                  messages:
+                  - body: first
+                    group: table-4
+              bytes:
+                summary: Bytes instead of text
+                value:
+                  messages:
+                  - body_base64: AAEC
         required: true
       responses:
         '201':
@@ -1468,6 +1504,11 @@ paths:
           links:
             get_message:
               operationId: get_message
+              parameters:
+                queue: $request.path.queue
+                message_id: $response.body#/results/0/id
+            reschedule_message:
+              operationId: reschedule_message
               parameters:
                 queue: $request.path.queue
                 message_id: $response.body#/results/0/id
@@ -1596,9 +1637,9 @@ paths:
     post:
       tags:
       - queues
-      summary: Make dead letters ready again
+      summary: Bring dead letters back
       description: |-
-        The oldest first, as if they had never failed. Repeat until `remaining_count` is 0.
+        The oldest first, as if they had never failed. Those that died here become ready again. If this is a dead-letter queue, its ready messages go back to the queue or subscription in which they died, under new ids; you need the right to send there. Repeat until `remaining_count` is 0: `max_messages` and the pause between your calls set the pace.
 
         Needs: the right `manage` on the queue; owner and administrators have it.
       operationId: redrive_queue
@@ -1637,6 +1678,7 @@ paths:
               example:
                 moved_count: 2
                 remaining_count: 0
+                skipped_count: 0
         '400':
           $ref: '#/components/responses/400_malformed'
         '401':
@@ -1644,17 +1686,19 @@ paths:
         '403':
           $ref: '#/components/responses/403_forbidden'
         '404':
-          $ref: '#/components/responses/404_queue-not-found'
+          $ref: '#/components/responses/404_queue-not-found_topic-not-found_subscription-not-found_message-not-found'
         '408':
           $ref: '#/components/responses/408_body-timeout'
+        '409':
+          $ref: '#/components/responses/409_draining'
         '413':
           $ref: '#/components/responses/413_too-large'
         '415':
           $ref: '#/components/responses/415_unsupported-media-type'
         '422':
-          $ref: '#/components/responses/422_validation'
+          $ref: '#/components/responses/422_validation_idempotency-mismatch'
         '429':
-          $ref: '#/components/responses/429_rate-limited'
+          $ref: '#/components/responses/429_rate-limited_quota'
         '500':
           $ref: '#/components/responses/500_internal'
         '503':
@@ -1988,6 +2032,84 @@ paths:
           $ref: '#/components/responses/500_internal'
         '503':
           $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+    patch:
+      tags:
+      - messages
+      summary: Give a delayed message another time
+      description: |-
+        For a delayed message that was never received. It is stored anew with its sender and content, under a new id and at the end of its group. If it becomes due during the call, it may come twice.
+
+        Needs: the right `manage` on the queue; owner and administrators have it.
+      operationId: reschedule_message
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: queue
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The queue's name.
+        required: true
+        example: orders
+      - name: message_id
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9_-]+$
+        in: path
+        description: 'The message''s id: paste yours.'
+        required: true
+        example: Xk2abcdefgh
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RescheduleRequest'
+            example:
+              delay_seconds: 60
+        required: true
+      responses:
+        '200':
+          description: Its new id and time.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/RescheduleResult'
+              example:
+                id: Xk2abcdefgh
+                ready_at: '2026-01-02T03:05:05.678Z'
+        '400':
+          $ref: '#/components/responses/400_malformed'
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
+        '404':
+          $ref: '#/components/responses/404_queue-not-found_message-not-found'
+        '408':
+          $ref: '#/components/responses/408_body-timeout'
+        '409':
+          $ref: '#/components/responses/409_draining_not-delayed'
+        '413':
+          $ref: '#/components/responses/413_too-large'
+        '415':
+          $ref: '#/components/responses/415_unsupported-media-type'
+        '422':
+          $ref: '#/components/responses/422_validation_idempotency-mismatch'
+        '429':
+          $ref: '#/components/responses/429_rate-limited_quota'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
   /v1/queues/{queue}/leases:
     post:
       tags:
@@ -2102,7 +2224,7 @@ paths:
       - messages
       summary: Receive messages as they come
       description: |-
-        Messages come by themselves: `event: message` with one `ReceivedMessage` as JSON in `data`, its id in `id`; a comment every 15 seconds; `event: closing` before the node ends it. Settle by the routes below: at most `max_in_flight` messages are unsettled at a time. When the connection ends, unsettled messages are released at once and count a failure each; release them first to hand them back.
+        Messages come by themselves: `event: message` with one `ReceivedMessage` as JSON in `data`, its id in `id`; a comment every 15 seconds; `event: closing` before the node ends it. Settle by the routes below: at most `max_in_flight` messages are unsettled at a time. While the connection lives the broker renews their leases, for `max_renewal_seconds` at most. When it ends, unsettled messages are released at once and count a failure each; release them first to hand them back. Unknown parameters are ignored here. Swagger UI shows nothing of a stream: try `curl -N`.
 
         Needs: the right `receive` on the queue; owner and administrators have it.
       operationId: stream_messages
@@ -3152,10 +3274,36 @@ paths:
           application/json:
             schema:
               $ref: '#/components/schemas/SendRequest'
-            example:
-              messages:
-              - body: goal
-                routing_key: sports.football
+            examples:
+              plain:
+                summary: As simple as it gets
+                value:
+                  messages:
+                  - body: goal
+                    routing_key: sports.football
+              delay:
+                summary: Due in a minute
+                value:
+                  messages:
+                  - body: later
+                    delay_seconds: 60
+              key:
+                summary: Stored once, however often it is sent
+                value:
+                  messages:
+                  - body: once
+                    dedup_id: order-17
+              group:
+                summary: In order within its group
+                value:
+                  messages:
+                  - body: first
+                    group: table-4
+              bytes:
+                summary: Bytes instead of text
+                value:
+                  messages:
+                  - body_base64: AAEC
         required: true
       responses:
         '201':
@@ -3267,10 +3415,11 @@ paths:
                   start: new
                   lease_seconds: 30
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   max_in_flight: 120000
                   paused: false
+                  max_renewal_seconds: 1800
                 stats:
                   ready: 1
                   leased: 0
@@ -3314,10 +3463,11 @@ paths:
                   start: new
                   lease_seconds: 30
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   max_in_flight: 120000
                   paused: false
+                  max_renewal_seconds: 1800
                 stats:
                   ready: 1
                   leased: 0
@@ -3419,10 +3569,11 @@ paths:
                   start: new
                   lease_seconds: 30
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   max_in_flight: 120000
                   paused: false
+                  max_renewal_seconds: 1800
                 stats:
                   ready: 1
                   leased: 0
@@ -3525,10 +3676,11 @@ paths:
                   start: new
                   lease_seconds: 30
                   max_failures: 10
-                  backoff_min_seconds: 0
+                  backoff_min_seconds: 1
                   backoff_max_seconds: 600
                   max_in_flight: 120000
                   paused: false
+                  max_renewal_seconds: 1800
                 stats:
                   ready: 1
                   leased: 0
@@ -3693,10 +3845,11 @@ paths:
                     start: new
                     lease_seconds: 30
                     max_failures: 10
-                    backoff_min_seconds: 0
+                    backoff_min_seconds: 1
                     backoff_max_seconds: 600
                     max_in_flight: 120000
                     paused: false
+                    max_renewal_seconds: 1800
                   stats:
                     ready: 1
                     leased: 0
@@ -3880,6 +4033,86 @@ paths:
           $ref: '#/components/responses/404_topic-not-found_subscription-not-found'
         '409':
           $ref: '#/components/responses/409_delivers-to-queue'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/topics/{topic}/subscriptions/{subscription}/redrives:
+    post:
+      tags:
+      - subscriptions
+      summary: Bring dead letters of a subscription back
+      description: |-
+        The oldest first, as if they had never failed. Repeat until `remaining_count` is 0.
+
+        Needs: the subscription's creator, or an administrator.
+      operationId: redrive_subscription
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: topic
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The topic's name.
+        required: true
+        example: news
+      - name: subscription
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The subscription's name.
+        required: true
+        example: sports
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/RedriveRequest'
+            example:
+              max_messages: 100
+        required: false
+      responses:
+        '200':
+          description: How many dead letters are ready again.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/RedriveResult'
+              example:
+                moved_count: 2
+                remaining_count: 0
+                skipped_count: 0
+        '400':
+          $ref: '#/components/responses/400_malformed'
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden_not-owner'
+        '404':
+          $ref: '#/components/responses/404_topic-not-found_subscription-not-found_message-not-found'
+        '408':
+          $ref: '#/components/responses/408_body-timeout'
+        '409':
+          $ref: '#/components/responses/409_delivers-to-queue'
+        '413':
+          $ref: '#/components/responses/413_too-large'
+        '415':
+          $ref: '#/components/responses/415_unsupported-media-type'
         '422':
           $ref: '#/components/responses/422_validation'
         '429':
@@ -4878,7 +5111,6 @@ components:
           description: 'What you call it: 1 to 128 characters, no control characters.'
           minLength: 1
           maxLength: 128
-          pattern: ^[^\x00-\x1f\x7f-\x9f]*$
         expires_at:
           type: string
           format: date-time
@@ -5000,6 +5232,9 @@ components:
           description: Where and why it died, if it did.
           allOf:
           - $ref: '#/components/schemas/DeadLetterInfo'
+        traceparent:
+          type: string
+          description: The header `traceparent` of the request that sent it, if that had one (W3C Trace Context).
         explanation:
           type: string
           description: Why it is or is not handed out, for people.
@@ -5055,8 +5290,8 @@ components:
         reason:
           type: string
           description: |-
-            `max_failures`: it failed as often as its queue allows. `poison`: a consumer said so. More
-            may come.
+            `max_failures`: it failed as often as its queue allows. `poison`: a consumer said so.
+            `expired`: its time was over. More may come.
         detail:
           type: string
           description: The last `reason` that a consumer gave when it released it as `failed` or `poison`.
@@ -5652,7 +5887,7 @@ components:
           format: int32
           description: |-
             Seconds until a message comes again after its first failure, and twice as long after each
-            next one; at most `backoff_max_seconds`. Default: 0.
+            next one; at most `backoff_max_seconds`. Default: 1.
           minimum: 0
           maximum: 86400
         backoff_max_seconds:
@@ -5693,6 +5928,19 @@ components:
         paused:
           type: boolean
           description: 'Receives find nothing. Default: false.'
+        max_renewal_seconds:
+          type: integer
+          format: int32
+          description: |-
+            Seconds for which the broker renews the lease of a message that it has pushed to an event
+            stream or a WebSocket, while the connection lives; 0: it does not. Default: 1800.
+          minimum: 0
+          maximum: 43200
+        dead_letter_expired:
+          type: boolean
+          description: |-
+            A message whose `ttl_seconds` or `retention_seconds` is over becomes a dead letter instead of
+            being dropped. Default: false.
     QueueInclude:
       type: string
       description: What else a list of queues shall show.
@@ -5953,6 +6201,9 @@ components:
           description: Where and why it died, if it did.
           allOf:
           - $ref: '#/components/schemas/DeadLetterInfo'
+        traceparent:
+          type: string
+          description: The header `traceparent` of the request that sent it, if that had one (W3C Trace Context).
     RedriveRequest:
       type: object
       description: A wish to have dead letters ready again.
@@ -5963,6 +6214,14 @@ components:
           description: 'Messages at most, the oldest first. Default: 100.'
           minimum: 1
           maximum: 1000
+        message_ids:
+          type: array
+          description: Only these messages, instead of the oldest.
+          items:
+            type: string
+          minItems: 1
+          maxItems: 100
+          uniqueItems: true
       additionalProperties: false
     RedriveResult:
       type: object
@@ -5970,6 +6229,7 @@ components:
       required:
       - moved_count
       - remaining_count
+      - skipped_count
       properties:
         moved_count:
           type: integer
@@ -5979,6 +6239,12 @@ components:
           type: integer
           format: int64
           description: 'Dead letters that are left: repeat until it is 0.'
+        skipped_count:
+          type: integer
+          format: int64
+          description: |-
+            Messages that were looked at and stay: they are no dead letters; or the queue or subscription in
+            which they died is gone, or you may not send there.
     Registration:
       type: object
       description: A new user.
@@ -6082,6 +6348,35 @@ components:
           description: |-
             `in_sync`: it has what the others have; `behind`: for a few seconds that could not be seen;
             `unreachable`: it does not answer the node that you asked. More may come.
+    RescheduleRequest:
+      type: object
+      description: 'Another time for a delayed message: either `delay_seconds` or `deliver_at`.'
+      properties:
+        delay_seconds:
+          type: integer
+          format: int32
+          description: Seconds from now until it is due; at most the queue's retention.
+          minimum: 0
+          maximum: 315360000
+        deliver_at:
+          type: string
+          format: date-time
+          description: When it is due.
+      additionalProperties: false
+    RescheduleResult:
+      type: object
+      description: A delayed message with its new time.
+      required:
+      - id
+      - ready_at
+      properties:
+        id:
+          type: string
+          description: Its new id; the old one names nothing any more.
+        ready_at:
+          type: string
+          format: date-time
+          description: When it is due.
     Right:
       type: string
       description: Something that one may do with a queue or a topic.
@@ -6265,7 +6560,9 @@ components:
       - release
     SettlementRequest:
       type: object
-      description: 'Many leases to settle: 1 to 1000 receipts, each once.'
+      description: |-
+        Many leases to settle: 1 to 1000 receipts. One that is named twice is judged twice, in the order
+        `ack`, `extend`, `release`.
       properties:
         ack:
           type: array
@@ -6384,7 +6681,7 @@ components:
           format: int32
           description: |-
             Seconds until a message is due again after its first failure; twice as long after each
-            next one. Default: 0.
+            next one. Default: 1.
           minimum: 0
           maximum: 86400
         backoff_max_seconds:
@@ -6409,6 +6706,14 @@ components:
         paused:
           type: boolean
           description: 'Receives find nothing, and nothing is moved. Default: false.'
+        max_renewal_seconds:
+          type: integer
+          format: int32
+          description: |-
+            Seconds for which the broker renews the lease of a message that it has pushed to an event
+            stream or a WebSocket, while the connection lives; 0: it does not. Default: 1800.
+          minimum: 0
+          maximum: 43200
     SubscriptionFilter:
       type: object
       description: 'Which messages a subscription wants: all conditions must hold.'
@@ -7019,6 +7324,31 @@ components:
               $ref: '#/components/examples/queue-not-found'
             topic-not-found:
               $ref: '#/components/examples/topic-not-found'
+    404_queue-not-found_topic-not-found_subscription-not-found_message-not-found:
+      description: |-
+        `queue-not-found`: No such queue.
+
+        `topic-not-found`: No such topic.
+
+        `subscription-not-found`: No such subscription.
+
+        `message-not-found`: No such message.
+      headers:
+        X-Request-Id:
+          $ref: '#/components/headers/X-Request-Id'
+      content:
+        application/problem+json:
+          schema:
+            $ref: '#/components/schemas/Problem'
+          examples:
+            queue-not-found:
+              $ref: '#/components/examples/queue-not-found'
+            topic-not-found:
+              $ref: '#/components/examples/topic-not-found'
+            subscription-not-found:
+              $ref: '#/components/examples/subscription-not-found'
+            message-not-found:
+              $ref: '#/components/examples/message-not-found'
     404_session-not-found:
       description: '`session-not-found`: No such session.'
       headers:
@@ -7163,6 +7493,23 @@ components:
           examples:
             draining:
               $ref: '#/components/examples/draining'
+    409_draining_not-delayed:
+      description: |-
+        `draining`: The queue is being drained.
+
+        `not-delayed`: The message is not delayed.
+      headers:
+        X-Request-Id:
+          $ref: '#/components/headers/X-Request-Id'
+      content:
+        application/problem+json:
+          schema:
+            $ref: '#/components/schemas/Problem'
+          examples:
+            draining:
+              $ref: '#/components/examples/draining'
+            not-delayed:
+              $ref: '#/components/examples/not-delayed'
     409_layout-changed_would-lose-data:
       description: |-
         `layout-changed`: Another change of the layout is under way.
@@ -7731,6 +8078,17 @@ components:
         request_id: Zm9vYmFyYmF6cXV4MTIzNA
         node: 5f0c1d2e3a4b5c6d
         retryable: false
+    not-delayed:
+      summary: The message is not delayed
+      value:
+        type: https://tertulia.dev/problems/not-delayed
+        title: The message is not delayed
+        status: 409
+        detail: the message is not delayed
+        code: not-delayed
+        request_id: Zm9vYmFyYmF6cXV4MTIzNA
+        node: 5f0c1d2e3a4b5c6d
+        retryable: false
     delivers-to-queue:
       summary: The subscription delivers into a queue
       value:
@@ -7963,7 +8321,7 @@ components:
       schema:
         type: string
     WWW-Authenticate:
-      description: Always `Bearer`.
+      description: '`Bearer`; also `Basic`, unless the request comes from a browser.'
       schema:
         type: string
     Retry-After:

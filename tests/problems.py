@@ -207,7 +207,8 @@ class Operation:
         self.parameters = [resolve(document, p) for p in row.get("parameters", [])]
         content = row.get("requestBody", {}).get("content", {}).get("application/json")
         self.schema = resolve(document, content["schema"]) if content else None
-        self.example = content.get("example") if content else None
+        named = [it["value"] for it in (content or {}).get("examples", {}).values()]
+        self.example = named[0] if named else (content or {}).get("example")
         self.answers = {s: resolve(document, a) for s, a in row["responses"].items()}
         self.pattern = re.compile(re.sub(r"\{\w+\}", "[^/]+", re.escape(path).replace("\\{", "{")
                                          .replace("\\}", "}")) + r"\Z")
@@ -1078,6 +1079,8 @@ def by_hand(client, alice):
     client.problem("validation", "GET", f"{at}/messages?state=dead&cursor={page['next_cursor']}",
                    auth=alice, field="query.cursor")
     client.ok(200, "GET", f"{at}/messages/{ids[0]}", auth=alice)
+    client.problem("not-delayed", "PATCH", f"{at}/messages/{ids[0]}", {"delay_seconds": 60}, alice)
+    ids[1] = client.ok(200, "PATCH", f"{at}/messages/{ids[1]}", {"delay_seconds": 60}, alice).json["id"]
     client.ok(204, "DELETE", f"{at}/messages/{ids[1]}", auth=alice)
     client.ok(204, "DELETE", f"{at}/messages/{ids[1]}", auth=alice)
     client.problem("message-not-found", "GET", f"{at}/messages/{ids[1]}", auth=alice)

@@ -40,6 +40,7 @@ const CRATES: &[(&[&str], &[&str])] = &[
     (&["chitchat"], &["membership"]),
     (&["poem"], &["api", "httpd"]),
     (&["poem_openapi"], &["api"]),
+    (&["h2"], &["httpd"]),
     // chitchat's transport has it in its interface.
     (&["anyhow"], &["main", "cli", "membership"]),
 ];
@@ -638,7 +639,7 @@ fn marks(text: &str) -> BTreeSet<String> {
     listed.flat_map(|(list, _)| list.split(", ")).filter(is_mark).map(str::to_owned).collect()
 }
 
-/// Each mark in the code must be explained in `docs/protocol.md`, and each guarantee in README.
+/// Each mark in the code must be explained in `docs/protocol.md`, and each guarantee in `docs/guarantees.md`.
 #[test]
 fn every_mark_is_explained() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -647,7 +648,8 @@ fn every_mark_is_explained() {
     let texts: Vec<String> =
         files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
     let cited: BTreeSet<String> = texts.iter().flat_map(|text| marks(text)).collect();
-    let (rules, guarantees) = (include_str!("../docs/protocol.md"), include_str!("../README.md"));
+    let (rules, guarantees) =
+        (include_str!("../docs/protocol.md"), include_str!("../docs/guarantees.md"));
     let entries = |text: &str| -> BTreeSet<String> {
         let first = text.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" |"));
         first.flat_map(|(mark, _)| marks(&format!("[{mark}]"))).collect()

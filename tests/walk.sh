@@ -122,7 +122,7 @@ call GET /v1/queues/orders "${bob[@]}"; problem 403 forbidden
 call GET /v1/queues/missing "${alice[@]}"; problem 404 queue-not-found
 json PATCH /v1/queues/orders '{"lease_seconds":60}' "${alice[@]}" -H 'if-match: "stale"'; problem 412 precondition-failed
 json PATCH /v1/queues/orders '{"lease_seconds":60}' "${alice[@]}" -H "if-match: \"$etag\""; want 200; is .config.lease_seconds 60
-settings='{"lease_seconds":40,"max_message_bytes":2000,"replicas":1,"retention_seconds":3600,"delay_seconds":60,"max_failures":3,"backoff_min_seconds":1,"backoff_max_seconds":8,"dedup_seconds":0,"max_in_flight":1,"max_bytes":1000000,"ordering":"group","paused":true}'
+settings='{"lease_seconds":40,"max_message_bytes":2000,"replicas":1,"retention_seconds":3600,"delay_seconds":60,"max_failures":3,"backoff_min_seconds":1,"backoff_max_seconds":8,"dedup_seconds":0,"max_in_flight":1,"max_bytes":1000000,"ordering":"group","paused":true,"max_renewal_seconds":60,"dead_letter_expired":true}'
 json PUT /v1/queues/settings "$settings" "${alice[@]}"; want 201
 [ "$(jq -cS .config <body)" = "$(jq -cS . <<<"$settings")" ] || die "other settings than were put: $body"
 json PUT /v1/queues/settings "$(jq -c .config <body)" "${alice[@]}"; want 200
@@ -215,6 +215,7 @@ call DELETE "/v1/queues/orders/leases/$receipt" "${alice[@]}"; want 204
 
 json POST /v1/queues/orders/messages '{"messages":[{"body":"in an hour","delay_seconds":3600},{"body":"now"}]}' "${alice[@]}"; want 201; id=$(field '.results[0].id')
 call GET "/v1/queues/orders/messages?state=delayed&include=body" "${alice[@]}"; want 200; is '.items[0].id' "$id"; is '.items[0].body' 'in an hour'; field '.items[0].ready_at' >/dev/null
+json PATCH "/v1/queues/orders/messages/$id" '{"delay_seconds":7200}' "${alice[@]}"; want 200; id=$(field .id)
 call DELETE "/v1/queues/orders/messages/$id" "${alice[@]}"; want 204
 call GET "/v1/queues/orders/messages/$id" "${alice[@]}"; problem 404 message-not-found
 call DELETE "/v1/queues/orders/messages/$id" "${alice[@]}"; want 204

@@ -58,7 +58,7 @@ fn a_wrong_shape_names_its_field() {
     assert_wrong::<QueueConfig>(r#"{"delay": 1}"#, "validation", "delay");
     assert_wrong::<QueueConfig>(r#"{"ordering": "fifo"}"#, "validation", "ordering");
     assert_wrong::<QueueConfig>(r#"{"paused": 1}"#, "validation", "paused");
-    assert_wrong::<QueueConfig>(r#"{"max_bytes": 1e3}"#, "validation", "max_bytes");
+    assert_wrong::<QueueConfig>(r#"{"max_bytes": 1e-3}"#, "validation", "max_bytes");
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn no_body_means_an_empty_one_where_every_field_is_optional() {
 }
 
 #[test]
-fn settlements_take_each_receipt_once_and_keep_their_order() {
+fn settlements_keep_their_order_and_may_name_a_receipt_twice() {
     let body = r#"{"release": [{"receipt": "c"}], "extend": [{"receipt": "b", "lease_seconds": 5}],
         "ack": ["a"]}"#;
     let (places, settlements) = decode::<SettlementRequest>(body.as_bytes()).unwrap().split();
@@ -129,7 +129,7 @@ fn settlements_take_each_receipt_once_and_keep_their_order() {
         assert_eq!(place.receipt, settlement.receipt);
     }
     let twice = r#"{"ack": ["a", "b"], "release": [{"receipt": "x"}, {"receipt": "b"}]}"#;
-    assert_wrong::<SettlementRequest>(twice, "validation", "release[1]");
+    assert_eq!(decode::<SettlementRequest>(twice.as_bytes()).unwrap().split().1.len(), 4);
     let many =
         |n| serde_json::json!({ "ack": (0..n).map(|i| format!("r{i}")).collect::<Vec<_>>() });
     assert_eq!(wrong::<SettlementRequest>(many(1_000).to_string().as_bytes()), None);

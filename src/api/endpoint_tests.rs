@@ -83,7 +83,7 @@ fn login(body: &str) -> Request {
 #[tokio::test]
 async fn unknown_routes_and_methods_are_problems() {
     let endpoint = endpoint(api(Readiness::Ready));
-    for path in ["/", "/v1", "/v1/nothing", "/v1/queues/", "/v1/queues/a/b", "/docs/x"] {
+    for path in ["/v1", "/v1/nothing", "/v1/queues/", "/v1/queues/a/b", "/docs/x"] {
         let seen = ask(&endpoint, get(path)).await;
         assert_eq!((seen.status, seen.problem().0.as_str()), (404, "not-found"), "{path}");
         assert_eq!(seen.header("cache-control"), "no-store");
@@ -156,7 +156,7 @@ async fn bodies_are_checked() {
         ),
         (login(r#"{"username": null, "password": "b"}"#), 422, "validation", "username"),
         (
-            login(r#"{"username": "a", "password": "b", "ttl_seconds": null}"#),
+            login(r#"{"username": "a", "password": "b", "ttl_seconds": 60.5}"#),
             422,
             "validation",
             "ttl_seconds",

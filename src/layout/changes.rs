@@ -245,14 +245,10 @@ impl Seats {
 
     /// The seats that an order leads to.
     fn target(&self, order: LayoutOrder) -> Result<BTreeMap<NodeId, Seat>, Unfit> {
-        let is_located =
-            self.change.as_ref().is_some_and(|it| matches!(it.order, LayoutOrder::Locate { .. }));
-        let base = match order {
-            LayoutOrder::Locate { .. } => self.goal(),
-            // A change of zones must not hold up a more urgent order. The members order it again.
-            _ if is_located => &self.seats,
-            _ => self.goal(),
-        };
+        let locates = |order| matches!(order, LayoutOrder::Locate { .. });
+        // A change of zones must not hold up a more urgent order. The members order it again.
+        let overtakes = !locates(order) && self.change.as_ref().is_some_and(|it| locates(it.order));
+        let base = if overtakes { &self.seats } else { self.goal() };
         let (since, mut seats) = (self.version + 1, base.clone());
         let seat_in = |seats: &BTreeMap<NodeId, Seat>, node: NodeId| {
             seats.iter().find(|(_, seat)| seat.node == node).map(|(name, seat)| (*name, *seat))

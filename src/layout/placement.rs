@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn g19_readme_says_how_much_works_while_nodes_are_away() {
+    fn g19_the_guarantees_say_how_much_works_while_nodes_are_away() {
         let cell = |shares: Option<[usize; 3]>| match shares {
             Some(shares) => shares.map(|share| format!("{share} %")).join(" / "),
             None => "nothing".to_owned(),
@@ -303,7 +303,7 @@ mod tests {
         for count in [3, 5, 7, 30] {
             let cells = [1, 2, 3].map(|away| cell(shares(count, away)));
             let row = format!("| {count} | {} |", cells.join(" | "));
-            assert!(include_str!("../../README.md").contains(&row), "{row}");
+            assert!(include_str!("../../docs/guarantees.md").contains(&row), "{row}");
         }
     }
 

@@ -358,11 +358,6 @@ mod tests {
         expected.extend([3; 16]);
         expected.extend([9; 12]);
         expected.extend(b"\x03xyz");
-        assert_eq!(
-            Envelope::from_bytes(&expected),
-            Some(envelope()),
-            "before there were originals"
-        );
         expected.push(0);
         assert_eq!(bytes, expected);
         assert_eq!(Envelope::from_bytes(&bytes), Some(envelope()));

@@ -64,10 +64,10 @@ async fn a_peer_that_does_not_match_its_certificate_is_refused() {
 #[tokio::test]
 async fn other_protocols_and_noise_are_refused() {
     let (mut a, mut b) = duplex(4_096);
-    let newer = Greeting { oldest: 7, newest: 8, ..HERE.greeting(Class::Data, None) };
+    let newer = Greeting { oldest: 200, newest: 201, ..HERE.greeting(Class::Data, None) };
     a.write_all(&encode(&newer)).await.unwrap();
     let refused = THERE.welcome(&mut b, None).await;
-    assert!(matches!(refused, Err(Unwelcome::Protocol { oldest: 7, newest: 8 })));
+    assert!(matches!(refused, Err(Unwelcome::Protocol { oldest: 200, newest: 201 })));
     let huge = [&MAGIC[..], &[0xff; 4]].concat();
     for noise in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), huge] {
         let (mut a, mut b) = duplex(4_096);
@@ -89,7 +89,7 @@ async fn a_silent_far_end_is_given_up() {
 #[test]
 fn golden_bytes_of_a_greeting_and_room_for_more() {
     let bytes = encode(&HERE.greeting(Class::Data, None));
-    let golden = [&b"TTLA"[..], &[0, 0, 0, 38, 6, 6], &[7; 32], &[1, 3, 1, 0]].concat();
+    let golden = [&b"TTLA"[..], &[0, 0, 0, 38, 7, 7], &[7; 32], &[1, 3, 1, 0]].concat();
     assert_eq!(bytes, golden);
 }
 

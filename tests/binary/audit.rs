@@ -101,11 +101,13 @@ async fn topics(walk: &Journey, bob: &As) {
 /// Operations that people do on single messages and queues.
 async fn by_hand(walk: &Journey, bob: &As, queue: &str) {
     let messages = format!("{queue}/messages");
-    let two = json!({ "messages": [{ "body": "a" }, { "body": "b" }] });
+    let two = json!({ "messages": [{ "body": "a" }, { "body": "b", "delay_seconds": 600 }] });
     let sent = walk.go("send", ("POST", &messages), bob, two, 201).await;
     let one = format!("{messages}/{}", sent["results"][0]["id"].as_str().unwrap());
     walk.go("look", ("GET", &one), bob, Value::Null, 200).await;
     walk.go("delete", ("DELETE", &one), bob, Value::Null, 204).await;
+    let other = format!("{messages}/{}", sent["results"][1]["id"].as_str().unwrap());
+    walk.go("sooner", ("PATCH", &other), bob, json!({ "delay_seconds": 60 }), 200).await;
     walk.go("purge", ("DELETE", &messages), bob, Value::Null, 200).await;
     let redrives = format!("{queue}/redrives");
     walk.go("redrive", ("POST", &redrives), bob, json!({}), 200).await;

@@ -133,11 +133,10 @@ async fn three_processes_are_born_one_dies_and_is_started_again_one_is_emptied()
     let mut dev = Dev::start(dir.path()).await;
     for node in 1..=3 {
         assert_eq!(dev.readyz(node).await, (200, String::new()));
-        // The port answers with a TLS alert at most.
-        for port in [dev.http_port(node), dev.http_port(node) + 1] {
-            let answer = plain(port);
-            assert!(answer.len() < 16 && !answer.starts_with(b"HTTP"), "{port}: {answer:?}");
-        }
+        // Without TLS a client is only told to use it, and the port of the nodes sends an alert at most.
+        assert!(plain(dev.http_port(node)).starts_with(b"HTTP/1.1 400 "));
+        let answer = plain(dev.http_port(node) + 1);
+        assert!(answer.len() < 16 && !answer.starts_with(b"HTTP"), "{answer:?}");
     }
     kill(dev.pid(2), rustix::process::Signal::KILL);
     until(&mut dev.lines, "node-2 has ended").await;

@@ -36,11 +36,12 @@ fn operations() -> Vec<Operation> {
         for (method, row) in methods.as_object().unwrap() {
             let Some(id) = row["operationId"].as_str() else { continue };
             let content = &row["requestBody"]["content"]["application/json"];
+            let named = content["examples"].as_object().and_then(|named| named.iter().next());
             found.push(Operation {
                 id: id.to_owned(),
                 method: method.to_uppercase(),
                 path: path.clone(),
-                example: content.get("example").cloned(),
+                example: content.get("example").or(named.map(|(_, it)| &it["value"])).cloned(),
             });
         }
     }
@@ -176,13 +177,6 @@ impl World {
         topic
     }
 
-    async fn message(&self, queue: &str) -> String {
-        let path = format!("/v1/queues/{queue}/messages");
-        let body = json!({ "messages": [{ "body": "hello" }] });
-        let sent = self.must("POST", &path, &self.callers["owner"], body).await;
-        sent["results"][0]["id"].as_str().unwrap().to_owned()
-    }
-
     /// Publishes a message, and returns its id.
     async fn published_id(&self, topic: &str) -> String {
         let path = format!("/v1/topics/{topic}/messages");
@@ -220,7 +214,10 @@ impl World {
                 path = path.replace("{receipt}", &self.receipt(&queue).await);
             }
             if path.contains("{message_id}") {
-                path = path.replace("{message_id}", &self.message(&queue).await);
+                let later = json!({ "messages": [{ "body": "a", "delay_seconds": 600 }] });
+                let messages = format!("/v1/queues/{queue}/messages");
+                let sent = self.must("POST", &messages, &self.callers["owner"], later).await;
+                path = path.replace("{message_id}", sent["results"][0]["id"].as_str().unwrap());
             }
             if operation.id == "settle_messages" {
                 body = json!({ "ack": [self.receipt(&queue).await] });

@@ -1,4 +1,4 @@
-//! README's table of what works while nodes are away [G19], met by clusters of each size in it.
+//! The guarantees' table of what works while nodes are away [G19], met by clusters of each size in it.
 //!
 //! The table is computed from the layout (`layout::placement`). Here clients count what works while one, two
 //! and three nodes are dead. They know nothing of the layout.
@@ -27,10 +27,11 @@ const DEVIATIONS: f64 = 3.5;
 /// The percentage of queues, names and sign-ins that work.
 type Shares = [usize; 3];
 
-/// README's row for so many nodes: the shares with one, two and three of them away.
+/// The table's row for so many nodes: the shares with one, two and three of them away.
 fn promised(nodes: usize) -> Vec<Shares> {
     let start = format!("| {nodes} | 100 %");
-    let row = include_str!("../../README.md").lines().find(|line| line.starts_with(&start));
+    let row =
+        include_str!("../../docs/guarantees.md").lines().find(|line| line.starts_with(&start));
     let shares = |cell: &str| {
         let numbers: Vec<usize> = cell.split(' ').filter_map(|word| word.parse().ok()).collect();
         numbers.try_into().unwrap_or([0; 3])
@@ -152,7 +153,7 @@ fn g19_as_much_works_as_readme_says_while_nodes_are_away() {
     let mut wrong = Vec::new();
     for nodes in [3, 5, 7, 30] {
         let (measured, promised) = (measured(nodes), promised(nodes));
-        println!("availability: {nodes} nodes: measured {measured:?}, README {promised:?}");
+        println!("availability: {nodes} nodes: measured {measured:?}, promised {promised:?}");
         let mut cells = measured.iter().flatten().zip(promised.iter().flatten());
         if !cells.all(|(measured, promised)| fits(*measured, *promised)) {
             wrong.push(nodes);

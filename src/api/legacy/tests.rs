@@ -157,7 +157,7 @@ async fn what_is_refused_has_the_status_of_the_table() {
         refused("alice", "POST", "/subscribeToTopic?nameTopic=news", 400),
         refused("alice", "POST", "/subscribeToTopic?nameTopic=none&nameQueue=orders", 400),
         refused("alice", "POST", "/subscribeToTopic?nameTopic=news&nameQueue=none", 400),
-        refused("bob", "POST", "/subscribeToTopic?nameTopic=news&nameQueue=orders", 403),
+        refused("bob", "POST", "/subscribeToTopic?nameTopic=news&nameQueue=orders", 400),
         refused("bob", "POST", "/vinculateQueue?nameExchange=e&nameQueue=orders", 400),
         refused("alice", "POST", "/publishMessage?nameTopic=news", 400),
         refused("alice", "POST", "/publishMessage?nameTopic=none&message=x", 400),

@@ -16,7 +16,8 @@ struct World {
 async fn world() -> World {
     let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
-    broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    let without_pause = QueueChange { backoff_min_seconds: Some(0), ..QueueChange::default() };
+    broker.objects.put_queue(&ana, "q", without_pause).await.unwrap();
     World { broker, clock, ana }
 }
 
@@ -262,7 +263,7 @@ async fn a_subscription_is_consumed_and_given_back_and_paused() {
     assert_eq!(consumer.handle().unsettled(), 1);
     consumer.end(Farewell::Failed).await;
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
-    clock.advance_ms(1);
+    clock.advance_ms(2_000);
     let back = broker.messages.receive(&ana, source.as_source(), request, || {}).await.unwrap();
     let back: Vec<_> = back.into_iter().map(|m| (m.id, m.failure_count)).collect();
     assert_eq!(back, [(second.id, 1)]);

@@ -113,7 +113,8 @@ impl LineFormat {
             return Ok(None);
         }
         let own = match self.is_json {
-            true => serde_json::from_slice(line).map_err(|error| format!("no JSON: {error}"))?,
+            true => serde_json::from_slice(line)
+                .map_err(|error| format!("no JSON at column {}", error.column()))?,
             false => body_of(line.to_vec()),
         };
         let Value::Object(own) = own else {

@@ -70,7 +70,7 @@ fn r12_a_message_the_context_does_not_know_stops_the_load() {
 }
 
 #[test]
-fn order_is_kept_by_released_failed_and_lapsed_messages() {
+fn failed_and_lapsed_messages_go_behind_in_the_order_of_their_return() {
     let mut bench = Bench::new();
     let dots: Vec<Dot> = (1..=3).map(|n| bench.send(n)).collect();
     let first = bench.receive(2, 1_000, 0);
@@ -78,9 +78,9 @@ fn order_is_kept_by_released_failed_and_lapsed_messages() {
     bench.settle(first[1], FAILED, 1);
     let lapsed_at = 1_025;
     let again = bench.receive(9, 1_000, lapsed_at);
-    assert_eq!(again.iter().map(|i| i.place.1).collect::<Vec<_>>(), dots);
+    assert_eq!(again.iter().map(|i| i.place.1).collect::<Vec<_>>(), [dots[2], dots[1], dots[0]]);
     let counts: Vec<_> = again.iter().map(|i| (i.receive_count, i.failure_count)).collect();
-    assert_eq!(counts, [(2, 1), (2, 1), (1, 0)], "lapse and failure count, each once [F19]");
+    assert_eq!(counts, [(1, 0), (2, 1), (2, 1)], "lapse and failure count, each once [F19]");
 }
 
 #[test]
@@ -364,11 +364,11 @@ fn the_rows_of_leases_have_golden_bytes() {
         hold: Hold::Leased { until_ms: 8 },
         death: None,
         redrives: 9,
-        redriven_ms: 0,
+        redriven_ms: 10,
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);
-    bytes.extend([6, 7, 0, 8, 0, 9]);
+    bytes.extend([6, 7, 0, 8, 0, 9, 10]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
     let (attempts, displaced) = (vec![attempt], vec![attempt]);
     let row = GrantRow { counter: 4, holder: "b".into(), attempts, displaced };

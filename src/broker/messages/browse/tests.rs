@@ -46,7 +46,7 @@ async fn all(
 
 #[tokio::test]
 async fn a_dead_letter_tells_the_last_reason_wherever_it_is_shown() {
-    let (broker, _) = broker_and_clock();
+    let (broker, clock) = broker_and_clock();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let because = async |message: &ReceivedMessage, outcome, reason: &str| {
@@ -61,6 +61,7 @@ async fn a_dead_letter_tells_the_last_reason_wherever_it_is_shown() {
     let got = receive(&broker, &ana, 2).await;
     because(&got[0], ReleaseOutcome::Failed, "first").await;
     because(&got[1], ReleaseOutcome::Poison, "").await;
+    clock.advance_ms(2_000);
     let again = receive(&broker, &ana, 1).await;
     because(&again[0], ReleaseOutcome::Poison, "no such account: ñ").await;
     let detail = |letter: &Option<Died>| {

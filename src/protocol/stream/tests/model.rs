@@ -266,6 +266,18 @@ impl Pair {
         self.model.iter().filter(stands).map(|m| m.place).collect()
     }
 
+    /// A receive takes as many ready messages as it may, and those that were never leased in their order. Where
+    /// the others stand among them is for the tests of the window.
+    fn check_choice(&mut self, mut taken: Vec<Place>, max: usize) {
+        let mut ready = self.places(Standing::Ready);
+        assert_eq!(taken.len(), ready.len().min(max));
+        assert!(taken.iter().all(|place| ready.contains(place)), "{taken:?} of {ready:?}");
+        for places in [&mut taken, &mut ready] {
+            places.retain(|place| self.in_model(*place).last.is_none());
+        }
+        assert!(ready.starts_with(&taken), "{taken:?} of {ready:?}");
+    }
+
     fn granted(&mut self, items: Vec<SettleItem>, duration_ms: u64) {
         let now = self.now;
         for item in items {
@@ -300,10 +312,8 @@ impl Pair {
                 });
             }
             Step::Receive { max, duration_ms } => {
-                let mut expected = self.places(Standing::Ready);
-                expected.truncate(max);
                 let items = self.bench.receive(max, duration_ms, now);
-                assert_eq!(items.iter().map(|item| item.place).collect::<Vec<_>>(), expected);
+                self.check_choice(items.iter().map(|item| item.place).collect(), max);
                 self.granted(items, duration_ms);
             }
             Step::ReceiveDead { max } => {
