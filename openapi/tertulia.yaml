@@ -6243,8 +6243,8 @@ components:
           type: integer
           format: int64
           description: |-
-            Messages that were looked at and stay: they are no dead letters; or the queue or subscription in
-            which they died is gone, or you may not send there.
+            Dead letters that stay, because the queue or subscription in which they died is gone, or you may
+            not send there; and named messages that are no dead letters.
     Registration:
       type: object
       description: A new user.

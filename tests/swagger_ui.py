@@ -12,6 +12,7 @@ Needs a Chromium (Debian: `chromium`) and `playwright` from PyPI, no browser of 
 import base64
 import json
 import os
+import re
 import select
 import shutil
 import signal
@@ -209,6 +210,23 @@ class Ui:
         expect(out).to_have_count(1 if yes else 0, timeout=STEP_MS)
 
 
+def reading(ui, screenshot):
+    """While a request is tried its fields are in sight, its examples have names, and its errors are folded."""
+    block = ui.open("send_messages")
+    expect(block.get_by_role("cell", name="messages[].delay_seconds", exact=True)).to_be_visible()
+    examples = block.locator(".opblock-section-request-body select.examples-select-element")
+    for name, field in (("delay", "delay_seconds"), ("key", "dedup_id"), ("group", "group"), ("plain", "body")):
+        examples.select_option(name)
+        expect(block.locator("textarea.body-param__text")).to_have_value(re.compile(f'"{field}"'))
+    error = block.locator("details li").first
+    expect(error).to_be_hidden()
+    if screenshot:
+        block.screenshot(path=Path(screenshot).with_name("swagger-ui-send.png"))
+    block.locator("details summary").click()
+    expect(error).to_be_visible()
+    ui.close("send_messages")
+
+
 def walk(ui, screenshot):
     title = ui.page.locator(".info .title").inner_text()
     want(title.startswith("Tertulia"), f"the title is {title}")
@@ -228,6 +246,7 @@ def walk(ui, screenshot):
     basic = "Basic " + base64.b64encode(f"{name}:{password}".encode()).decode()
 
     ui.run("put_queue", 201, basic)
+    reading(ui, screenshot)
     ui.run("send_messages", 201, basic)
     received = ui.run("receive_messages", 200, basic, keep_open=True)["messages"]
     want(len(received) == 1, f"received {len(received)} messages")

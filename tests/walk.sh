@@ -169,7 +169,7 @@ json PATCH "/v1/queues/orders/leases/$first" '{"lease_seconds":900}' "${alice[@]
 json POST "/v1/queues/orders/leases/$first/releases" '{"outcome":"failed"}' "${alice[@]}"; want 204
 call DELETE "/v1/queues/orders/leases/$first" "${alice[@]}"; problem 409 lease-lost
 call DELETE /v1/queues/orders/leases/AAAA "${alice[@]}"; problem 422 receipt-invalid
-json POST /v1/queues/orders/leases '{}' "${alice[@]}"; want 200; is '.messages[0].receive_count' 2; is '.messages[0].failure_count' 1
+json POST /v1/queues/orders/leases '{"wait_seconds":20}' "${alice[@]}"; want 200; is '.messages[0].receive_count' 2; is '.messages[0].failure_count' 1
 third=$(field '.messages[0].receipt')
 json POST /v1/queues/orders/settlements "{\"ack\":[\"$second\",\"AAAA\"],\"extend\":[{\"receipt\":\"$third\",\"lease_seconds\":60}],\"release\":[{\"receipt\":\"$first\"}]}" "${alice[@]}"
 want 200; is '.results[0].status' 'done'; is '.results[1].status' invalid; is '.results[2].status' 'done'; is '.results[3].status' lost; is .failed_count 2

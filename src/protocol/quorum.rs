@@ -259,7 +259,7 @@ mod tests {
         }
 
         /// [R2, R48]: whatever was decided before, during or after a change is known to one node of every
-        /// majority afterwards, if each new replica has copied from a read quorum of the old ones.
+        /// majority afterwards, if each replica that has to copy has done so from a read quorum of the old ones.
         #[test]
         fn r48_no_majority_misses_what_was_decided_before_a_change(
             count in 2..9u64, wanted in 1..8usize, slot in 0..256u16, masks in any::<[u16; 3]>(),
@@ -305,7 +305,7 @@ mod tests {
             let later = pick(&new, masks[2]);
             if reached(&old, &decided) && covers(&old, &asked) && reached(&new, &later) {
                 prop_assert!(asked.intersection(&decided).next().is_some());
-                let knows = |node: &NodeId| decided.contains(node) || mid.is_new(*node);
+                let knows = |node: &NodeId| decided.contains(node) || mid.has_to_copy(*node);
                 prop_assert!(later.iter().any(knows));
             }
             // What is decided meanwhile needs both majorities.

@@ -29,6 +29,7 @@ struct Last {
     failures: u32,
     held: LeaseState,
     died: bool,
+    was_redriven: bool,
     /// The lease was extended, so its holder has it for certain: a withdrawal does not undo it.
     is_extended: bool,
     /// The lease that took its place was undone: after a restart it looks like one that was extended.
@@ -92,7 +93,8 @@ impl Message {
             });
         }
         let last = self.last.as_ref();
-        if self.ends_ms != 0 && self.ends_ms <= now {
+        let has_died = last.is_some_and(|last| last.died || last.was_redriven);
+        if !has_died && self.ends_ms != 0 && self.ends_ms <= now {
             Standing::Expired
         } else if last.is_some_and(|last| last.died) {
             Standing::Dead
@@ -118,6 +120,7 @@ impl Message {
             failures,
             held,
             died,
+            was_redriven: self.last.is_some_and(|last| last.was_redriven),
             is_extended: false,
             is_back: false,
         });
@@ -162,6 +165,7 @@ impl Message {
                     last.by.requester.0 = [0; 16];
                 }
                 (last.held, last.died, last.failures) = (LeaseState::FreeFrom(now), false, 0);
+                last.was_redriven = true;
             }
             return is_dead;
         }
@@ -226,6 +230,7 @@ fn action() -> impl Strategy<Value = SettleAction> {
     prop_oneof![
         3 => Just(SettleAction::Ack),
         2 => (1..900u64).prop_map(|duration_ms| SettleAction::Extend { duration_ms }),
+        1 => (1..900u64).prop_map(|duration_ms| SettleAction::Renew { duration_ms }),
         5 => (outcome, delay)
             .prop_map(|(outcome, delay_ms)| SettleAction::Release { outcome, delay_ms }),
         1 => Just(SettleAction::Withdraw),
@@ -351,12 +356,7 @@ impl Pair {
                 self.bench.attend(Q, now);
                 for message in &mut self.model {
                     match message.standing(now) {
-                        Standing::Expired => {
-                            message.settled = true;
-                            let dead = message.last.filter(|last| last.died);
-                            message.taken_by =
-                                dead.map(|last| SettleItem { counter: u64::MAX, ..last.by });
-                        }
+                        Standing::Expired => message.settled = true,
                         Standing::Failed => {
                             let last = message.last.as_mut().unwrap();
                             last.failures += last.lapsed(now);
