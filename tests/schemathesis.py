@@ -47,6 +47,7 @@ BEYOND_SCHEMAS = {
         r"Falta el parámetro \w+",
     ],
     "the keys of a map": [r"is no key: 1 to 128 of"],
+    "a pattern that generators do not agree on": [r"no control characters"],
     "over several lists": [r"ack: 1 to 1000 receipts in all"],
     "rights of a queue, or of a topic": [r"there is no right to \w+ on a (queue|topic)"],
     "another field, another object or the time decides": [
