@@ -14,6 +14,7 @@ mod serve;
 use crate::config::Overrides;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
@@ -139,7 +140,7 @@ impl From<anyhow::Error> for Ends {
 /// Runs what the command line asks for; returns the exit code.
 #[must_use]
 pub fn run() -> u8 {
-    let cli = Cli::parse();
+    let cli = Cli::parse_from(verb_first(std::env::args_os().collect()));
     let done = match cli.verb {
         None => serve::serve(&cli.serve),
         Some(Verb::Serve(flags)) => serve::serve(&flags),
@@ -162,6 +163,23 @@ pub fn run() -> u8 {
             code
         }
     }
+}
+
+/// Moves the flags that say which broker is meant behind the verb, where they belong: people write them first.
+fn verb_first(mut words: Vec<OsString>) -> Vec<OsString> {
+    const FLAGS: [&str; 6] = ["--endpoint", "--ca", "--token-file", "--profile", "--output", "-o"];
+    let mut verb = 1;
+    while let Some(word) = words.get(verb).and_then(|word| word.to_str()) {
+        match word.split_once('=') {
+            Some((flag, _)) if FLAGS.contains(&flag) => verb += 1,
+            None if FLAGS.contains(&word) => verb += 2,
+            _ => {
+                words[1..=verb].rotate_right(1);
+                break;
+            }
+        }
+    }
+    words
 }
 
 fn is_broken_pipe(error: &anyhow::Error) -> bool {

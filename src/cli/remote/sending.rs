@@ -17,9 +17,12 @@ use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read;
+use std::io::{IsTerminal as _, Read};
 use std::path::PathBuf;
 use std::time::Duration;
+
+/// Lines of a body from which on a person is told that they are one message.
+const MANY_LINES: usize = 100;
 
 #[derive(Debug, Args)]
 pub(super) struct MessageFlags {
@@ -134,6 +137,10 @@ async fn store(
         return super::lines::send(broker, path, file.as_deref(), format).await;
     }
     let mut message = body_of(bytes(body, file)?);
+    let lines = message["body"].as_str().map_or(0, |text| text.lines().count());
+    if lines >= MANY_LINES && std::io::stderr().is_terminal() {
+        eprintln!("these {lines} lines are one message; --lines sends each by itself");
+    }
     fields
         .as_object()
         .into_iter()
