@@ -1639,7 +1639,7 @@ paths:
       - queues
       summary: Bring dead letters back
       description: |-
-        The oldest first, as if they had never failed. Those that died here become ready again. If this is a dead-letter queue, its ready messages go back to the queue or subscription in which they died, under new ids; you need the right to send there. Repeat until `remaining_count` is 0: `max_messages` and the pause between your calls set the pace.
+        The oldest first, as if they had never failed. Those that died here become ready again. If this is a dead-letter queue, its letters go back to the queue or subscription in which they died, under new ids; you need the right to send there. Repeat until `remaining_count` is 0: `max_messages` and the pause between your calls set the pace.
 
         Needs: the right `manage` on the queue; owner and administrators have it.
       operationId: redrive_queue
@@ -2037,7 +2037,7 @@ paths:
       - messages
       summary: Give a delayed message another time
       description: |-
-        For a delayed message that was never received. It is stored anew with its sender and content, under a new id and at the end of its group. If it becomes due during the call, it may come twice.
+        For a delayed message that was never received. It is stored anew with its sender and content, under a new id and at the end of its group; deleting the old id does not cancel it. Of two calls at once one sets the time, and both tell it. If it becomes due during the call, it may come twice.
 
         Needs: the right `manage` on the queue; owner and administrators have it.
       operationId: reschedule_message
@@ -6243,8 +6243,8 @@ components:
           type: integer
           format: int64
           description: |-
-            Dead letters that stay, because the queue or subscription in which they died is gone, or you may
-            not send there; and named messages that are no dead letters.
+            Dead letters that stay, because they are leased, the queue or subscription in which they died is
+            gone, or you may not send there; and named messages that are no dead letters.
     Registration:
       type: object
       description: A new user.

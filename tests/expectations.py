@@ -7,7 +7,7 @@ Each case has a queue of its own name. Needs Linux, curl with HTTP/2, and Python
 """
 
 import base64, gzip, json, os, pty, re, subprocess, sys, tempfile, time, unicodedata
-from attacks import PASSWORD, Node, eventually
+from attacks import PASSWORD, Node, eventually, together
 
 CASES = {}
 ORIGIN = "https://shop.example"
@@ -184,6 +184,30 @@ def dead_letters_go_back_out_of_another_queue(node, letters):
     same(letters.browse(), [])
 
 
+@case(backoff_min_seconds=60)
+def a_redrive_counts_each_letter_once_whatever_became_of_it(node, letters):
+    queue = Queue(node, "counted", dead_letter=letters.name)
+    queue.send(*"abcd")
+    for message in queue.receive(max_messages=4):
+        queue.release(message, "poison")
+    eventually("the letters are moved", lambda: len(letters.browse()) == 4 and not queue.browse("&state=dead"))
+    dead, failed, _ = letters.receive(max_messages=3)
+    letters.release(dead, "poison")
+    letters.release(failed, "failed")
+    same(letters.must(200, "POST", "/redrives", {}), {"moved_count": 3, "remaining_count": 0, "skipped_count": 1})
+    same(len(queue.receive(max_messages=5)), 3)
+
+
+@case()
+def two_new_times_at_once_are_answered_with_the_one_that_holds(node, queue):
+    for _ in range(20):
+        [sent], delays, answers = queue.send("x", delay_seconds=3600), [500, 900], []
+        path = f"{queue.path}/messages/{sent['id']}"
+        together(2, lambda: answers.append(node.call("PATCH", path, {"delay_seconds": delays.pop()}, "victim")))
+        same(len({answer["ready_at"] for status, answer in answers if status == 200}), 1)
+    same(queue.stats()["delayed"], 20)
+
+
 @case()
 def a_publish_that_reached_nobody_is_not_remembered(node, _):
     topic = Queue(node, "keyed", "/v1/topics/keyed")
@@ -336,6 +360,17 @@ def lines_are_sent_in_batches(node, queue):
     same((done.returncode, sorted(re.findall(r"line (\d)", done.stderr)), queue.stats()["ready"]), (1, ["2", "3"], 5002))
     _, shown = on_terminal(node, f"seq 300 >{node.data}-lines; tertulia send {queue.name} --lines --file {node.data}-lines")
     assert "#] 300 stored" in shown, shown
+
+
+@case()
+def many_lines_in_one_message_are_pointed_out(node, queue):
+    assert "--lines" in on_terminal(node, f"seq 500 | tertulia send {queue.name} -")[1]
+
+
+@case()
+def flags_may_stand_before_the_verb(node, queue):
+    done = shell(node, f"tertulia --endpoint $TERTULIA_ENDPOINT --output=json queue show {queue.name}")
+    same(json.loads(done.stdout or "{}").get("name"), queue.name)
 
 
 @case()

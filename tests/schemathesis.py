@@ -75,7 +75,7 @@ BEYOND_SCHEMAS = {
         r"La contraseña ",
     ],
     # Settings are sent and answered by one type, and what is answered may grow.
-    "a field that a queue, topic or subscription does not have": [r"there is no such field"],
+    "a field that a queue, topic or subscription does not have": [r"there is no such field", r"null is not taken here"],
 }
 
 
@@ -193,6 +193,13 @@ class Judge:
         self.found.setdefault(what, "\n      ".join(part[:800] for part in text))
 
 
+def is_cut_off(error):
+    """Whether a node closed while a settlement of many receipts was written. A request that succeeded is sent
+    again without credentials; the node answers 401 at once, and closes."""
+    is_closed = error and error["value"]["type"] in ("SSLError", "ConnectionError")
+    return is_closed and error["phase"] == "coverage" and error["label"].endswith("/settlements")
+
+
 def walk(node, path, options, folder):
     """One document; whether all is well."""
     client = Client()
@@ -202,7 +209,9 @@ def walk(node, path, options, folder):
         if "ScenarioFinished" in event:
             scenario = event["ScenarioFinished"]
             judge.scenario(scenario["phase"], scenario["recorder"])
-        if "NonFatalError" in event or "FatalError" in event:
+        if is_cut_off(event.get("NonFatalError")):
+            judge.excused["a large body without credentials is not waited for"] += 1
+        elif "NonFatalError" in event or "FatalError" in event:
             judge.found[json.dumps(event)[:200]] = json.dumps(event)[:2000]
     for index, (what, text) in enumerate(judge.found.items(), 1):
         print(f"{index:4}. {what}\n      {text}")

@@ -449,8 +449,8 @@ impl Client {
             if !taken.is_empty() {
                 continue;
             }
-            if is_reader(queue) {
-                // Dead letters of a subscription are received, not redriven.
+            if is_reader(queue) || queue == deaths::MORGUE {
+                // These dead letters are received. A redrive would fill the queue in which they first died.
                 for taken in self.receive_from(queue, true, (100, 5, 0)).await {
                     self.settle(&taken, Op::Ack, 0, "").await;
                 }

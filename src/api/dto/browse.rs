@@ -199,8 +199,8 @@ pub struct RedriveResult {
     pub moved_count: i64,
     /// Dead letters that are left: repeat until it is 0.
     pub remaining_count: i64,
-    /// Dead letters that stay, because the queue or subscription in which they died is gone, or you may
-    /// not send there; and named messages that are no dead letters.
+    /// Dead letters that stay, because they are leased, the queue or subscription in which they died is
+    /// gone, or you may not send there; and named messages that are no dead letters.
     pub skipped_count: i64,
 }
 

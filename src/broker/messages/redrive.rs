@@ -5,6 +5,7 @@ use super::Messaging;
 use super::browse::whole;
 use super::requeue::successor;
 use super::sources::{Reading, Source};
+use super::stats::QueueStats;
 use crate::base::limits::{OPERATION_TIME, RECEIVE_BYTES_MAX, REDRIVE_BATCH_MAX};
 use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
 use crate::protocol::record::{Ending, Right};
@@ -35,7 +36,8 @@ pub struct RedriveReport {
     pub moved: i64,
     /// Dead letters that a further redrive may bring back.
     pub remaining: i64,
-    /// Messages that were looked at and stay: named ones that never died, and those whose origin takes none.
+    /// Messages that were looked at and stay: named ones that never died, leased letters, and those whose
+    /// origin takes none.
     pub skipped: i64,
 }
 
@@ -82,41 +84,57 @@ impl Messaging {
         max: usize,
         done: &mut RedriveReport,
     ) -> BrokerResult<()> {
+        // Letters first: one that has died here once more is on its way only once.
+        let is_whole = self.send_oldest_back(by, from, max, done).await;
+        let room = max.saturating_sub(done.moved as usize);
+        if room > 0 && is_whole.is_ok() {
+            let redriving = self.operations.redrive(&from.stream, from.reader, room);
+            let in_place = self.or_refusal(&from.address, redriving.await).await?;
+            done.moved += whole(in_place.moved);
+            done.remaining = whole(in_place.remaining);
+        }
+        if room == 0 || is_whole != Ok(true) {
+            let counting = self.operations.stats(&from.stream, from.reader);
+            let counted = self.or_refusal(&from.address, counting.await).await?;
+            let QueueStats { ready, delayed, leased, dead, .. } = self.shown(counted, &from.stream);
+            let letters = (ready + delayed + leased - done.skipped).max(0);
+            done.remaining = if is_whole == Ok(true) { dead } else { (dead + letters).max(1) };
+        }
+        is_whole.map(drop)
+    }
+
+    /// Moves up to `max` letters out of a dead-letter queue. Returns whether all of its letters were looked at.
+    async fn send_oldest_back(
+        &self,
+        by: &Caller,
+        from: &Reading,
+        max: usize,
+        done: &mut RedriveReport,
+    ) -> BrokerResult<bool> {
         // Half of the time is left for the last page, and for the answer.
         let ends = Instant::now() + OPERATION_TIME / 2;
-        let redriving = self.operations.redrive(&from.stream, from.reader, max);
-        let in_place = self.or_refusal(&from.address, redriving.await).await?;
-        (done.moved, done.remaining) = (whole(in_place.moved), whole(in_place.remaining));
-        let room = |done: &RedriveReport| max.saturating_sub(done.moved as usize);
-        let mut browse = Browse {
-            state: Some(Standing::Ready),
-            after: None,
-            limit: PAGE,
-            bytes_max: RECEIVE_BYTES_MAX,
-        };
+        let mut browse =
+            Browse { state: None, after: None, limit: PAGE, bytes_max: RECEIVE_BYTES_MAX };
         while from.is_queue() {
             let looking =
                 self.operations.browse(&from.stream, from.reader, browse, from.retention_ms);
             let mut page = self.or_refusal(&from.address, looking.await).await?;
             let seen = page.items.len();
             page.items.retain(|seen| seen.content.died.is_some());
-            // A full page without a letter: this is no dead-letter queue, and its backlog is not read.
+            // A whole page without a letter: this is no dead-letter queue, and its backlog is not read.
             if page.items.is_empty() && seen > 0 {
                 break;
             }
             let _memory = self.charge(by, page.items.iter().map(|seen| &seen.content))?;
-            let left = self.send_back(by, from, page.items, room(done), done).await?;
+            let room = max.saturating_sub(done.moved as usize);
+            let left = self.send_back(by, from, page.items, room, done).await?;
             if left > 0 || (page.next.is_some() && Instant::now() >= ends) {
-                let counting = self.operations.stats(&from.stream, from.reader);
-                let counted = self.or_refusal(&from.address, counting.await).await?;
-                let ready = self.shown(counted, &from.stream).ready;
-                done.remaining += (ready - done.skipped).max(1);
-                break;
+                return Ok(false);
             }
             let Some(next) = page.next else { break };
             browse.after = Some(next);
         }
-        Ok(())
+        Ok(true)
     }
 
     async fn redrive_named(
@@ -130,15 +148,15 @@ impl Messaging {
             let (from, id) = self.reading_with(by, source, Right::Manage, id).await?;
             let finding = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
             match self.or_refusal(&from.address, finding.await).await? {
+                Some(seen) if seen.content.died.is_some() && from.is_queue() => {
+                    self.send_back(by, &from, vec![seen], 1, done).await?;
+                }
                 Some(seen) if seen.standing == Standing::Dead => {
                     match self.operations.redrive_at(&from.stream, from.reader, seen.place).await {
                         Settled::Done => done.moved += 1,
                         Settled::Lost => done.skipped += 1,
                         Settled::Refused(_) | Settled::Unknown => done.remaining += 1,
                     }
-                }
-                Some(seen) if seen.standing == Standing::Ready => {
-                    self.send_back(by, &from, vec![seen], 1, done).await?;
                 }
                 _ => done.skipped += 1,
             }
@@ -166,8 +184,8 @@ impl Messaging {
         let mut lanes: BTreeMap<Result<&str, usize>, Vec<(&Seen, &Reading)>> = BTreeMap::new();
         let mut found = 0;
         for seen in &messages {
-            match seen.content.died.as_ref().and_then(|died| origins[died.place.as_str()].as_ref())
-            {
+            let died = seen.content.died.as_ref().filter(|_| seen.standing != Standing::Leased);
+            match died.and_then(|died| origins[died.place.as_str()].as_ref()) {
                 None if found <= max => done.skipped += 1,
                 None => {}
                 Some(origin) => {

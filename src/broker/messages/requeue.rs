@@ -69,7 +69,13 @@ impl Messaging {
         let new =
             self.requeue(&reading, &seen, (&reading.stream, &reading.address), message).await?;
         by.note("reschedule", ("queue", queue), &format!("message={id}"));
-        Ok(Rescheduled { id: new.text(reading.stream.generation), ready_ms: now_ms + delay_ms })
+        // Another call may have stored the successor first, with its own time. One that is gone was due.
+        let finding =
+            self.operations.find(&reading.stream, reading.reader, new, reading.retention_ms);
+        let ready_ms = finding.await.map_or(now_ms + delay_ms, |stored| {
+            stored.map_or(now_ms, |it| it.header.sent_ms + it.header.delay_ms)
+        });
+        Ok(Rescheduled { id: new.text(reading.stream.generation), ready_ms })
     }
 
     /// Stores `message` in a stream, then removes the message `seen` from its queue. Returns the new name.

@@ -70,7 +70,7 @@ pub(super) async fn redrive(broker: &mut RemoteBroker, flags: RedriveFlags) -> R
     broker.tell(&answer, |answer| {
         let skipped = match answer["skipped_count"].as_u64().unwrap_or_default() {
             0 => String::new(),
-            count => format!("{count} stay: they are no dead letters, or have no queue that you may send them back to\n"),
+            count => format!("{count} stay: they are leased, are no dead letters, or have no queue that you may send them back to\n"),
         };
         format!("{moved} dead messages are ready again, {} are left\n{skipped}", answer["remaining_count"])
     })

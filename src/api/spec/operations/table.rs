@@ -103,7 +103,7 @@ operations! {
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DRAINING,
         QUOTA, IDEMPOTENCY_MISMATCH]
         "The oldest first, as if they had never failed. Those that died here become ready again. If \
-        this is a dead-letter queue, its ready messages go back to the queue or subscription in which \
+        this is a dead-letter queue, its letters go back to the queue or subscription in which \
         they died, under new ids; you need the right to send there. Repeat until `remaining_count` is \
         0: `max_messages` and the pause between your calls set the pace.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
@@ -137,7 +137,8 @@ operations! {
         body [200 "Its new id and time."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_DELAYED, DRAINING, QUOTA, IDEMPOTENCY_MISMATCH]
         "For a delayed message that was never received. It is stored anew with its sender and content, \
-        under a new id and at the end of its group. If it becomes due during the call, it may come twice.";
+        under a new id and at the end of its group; deleting the old id does not cancel it. Of two calls at \
+        once one sets the time, and both tell it. If it becomes due during the call, it may come twice.";
     receive_messages POST "/v1/queues/{queue}/leases" messages Right("receive");
         body [200 "Messages under lease; none when the queue had none."]
         [FORBIDDEN, QUEUE_NOT_FOUND, IN_FLIGHT_LIMIT]
