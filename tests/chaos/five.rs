@@ -54,6 +54,11 @@ impl Placed {
     }
 }
 
+/// The user who signs in again and again. Beyond 100 sessions a user's oldest ends, so it is not the clients' user.
+fn visitor() -> Value {
+    json!({ "username": "visitor", "password": PASSWORD })
+}
+
 /// Kills two nodes; returns the others once each of them has noticed.
 async fn kill(cluster: &mut Cluster, load: &Load, dead: [usize; 2]) -> Vec<usize> {
     dead.iter().for_each(|at| cluster.node(*at).kill());
@@ -83,8 +88,7 @@ async fn all_else_works(
         let (at, other) = (living[round % living.len()], living[(round + 1) % living.len()]);
         let url = format!("{}/readyz", cluster.urls()[at]);
         assert_eq!(cluster.client().get(url).send().await.unwrap().status(), 200);
-        let alice = json!({ "username": "alice", "password": PASSWORD });
-        load.must(at, Method::POST, "sessions", alice).await;
+        load.must(at, Method::POST, "sessions", visitor()).await;
         let new = format!("topics/new-{}-{}-{round}", dead[0], dead[1]);
         assert_eq!(load.must(at, Method::PUT, &new, json!({})).await.0, 201);
         for queue in queues.iter().filter(|queue| queue.survives(dead)) {
@@ -99,6 +103,7 @@ async fn g19_two_dead_of_five_stop_only_the_queues_that_have_both() {
     let _turn = TURN.lock().await;
     let mut cluster = Cluster::born_of(FIVE).await;
     let load = Load::new(&cluster).await;
+    load.must(0, Method::POST, "users", visitor()).await;
     let (mut ids, mut queues) = (Vec::new(), Vec::new());
     for at in 0..FIVE {
         ids.push(load.id_of(at).await);
