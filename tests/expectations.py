@@ -6,11 +6,15 @@
 Each case has a queue of its own name. Needs Linux, curl with HTTP/2, and Python's standard library.
 """
 
-import base64, gzip, json, os, pty, re, subprocess, sys, tempfile, time, unicodedata
+import base64, copy, gzip, json, os, pty, re, struct, subprocess, sys, tempfile, time, unicodedata
+from concurrent.futures import ThreadPoolExecutor
 from attacks import PASSWORD, Node, eventually, together
 
 CASES = {}
 ORIGIN = "https://shop.example"
+MAX_CONCURRENT_STREAMS = 3
+# It only waits, so the others run meanwhile.
+LONG = "a_websocket_that_answers_no_ping_is_closed_after_a_minute"
 
 
 def case(**settings):
@@ -107,6 +111,24 @@ def a_slow_worker_on_a_stream_gets_its_work_done(_, queue):
         queue.must(204, "DELETE", f"/leases/{message['receipt']}")
         done.append((message["body"], message["receive_count"]))
     same(done, [(body, 1) for body in "abcdef"])
+
+
+@case(lease_seconds=10)
+def a_websocket_that_answers_no_ping_is_closed_after_a_minute(node, queue):
+    queue.send("held")
+    wish, began = json.dumps({"op": "subscribe", "ref": 1, "queue": queue.name, "credit": 5}).encode(), time.monotonic()
+    with node.connect() as stream:
+        stream.settimeout(120)
+        stream.sendall(b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\n"
+                       b"sec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\nsec-websocket-protocol: tertulia.v1\r\n"
+                       b"authorization: " + node.tokens["victim"].encode() + b"\r\n\r\n")
+        heard = stream.recv(4096)
+        stream.sendall(bytes([0x81, 0x80 | len(wish), 0, 0, 0, 0]) + wish)
+        while b"silent for too long" not in heard:
+            heard += (more := stream.recv(4096))
+            assert more, heard[-200:]
+    assert time.monotonic() - began >= 60, "it was closed early"
+    same((heard.count(b'"held"'), queue.receive(wait_seconds=20)[0]["failure_count"]), (1, 1))
 
 
 @case(lease_seconds=1, max_renewal_seconds=2)
@@ -251,6 +273,13 @@ def head_has_no_body(node, _):
     for protocol in ("--http1.1", "--http2"):
         for path, status in (("/readyz", 200), ("/nothing", 404), ("/v1/queues", 401), ("/v1/sessions/current", 405)):
             same(curl(node, path, protocol, "-I", "-o", "/dev/null", "-w", "%{http_code} %{size_download}"), f"{status} 0")
+
+
+@case()
+def an_http2_connection_tells_how_many_requests_it_carries(node, _):
+    answer = node.http2().makefile("rb")
+    settings = answer.read(int.from_bytes(answer.read(9)[:3], "big"))
+    same(dict(struct.iter_unpack(">HI", settings)).get(MAX_CONCURRENT_STREAMS), 128)
 
 
 @case()
@@ -416,21 +445,27 @@ def login_works_after_a_start_with_a_new_folder(node, _):
             assert done.returncode == 0, done.stderr
 
 
+def fails(node, name):
+    run, settings = CASES[name]
+    try:
+        run(node, Queue(node, name, **settings))
+    except Exception as error:
+        print(f"FAILED: {name}: {error!r}", flush=True)
+        return True
+    return False
+
+
 def main(binary, *names):
-    failed, names = 0, names or CASES
+    names = names or CASES
     with tempfile.TemporaryDirectory() as folder:
         node = Node(os.path.realpath(binary), folder, {"HTTP__CORS_ORIGINS": ORIGIN, "HTTP__IDLE_SECONDS": "620"})
         try:
             os.mkdir(f"{node.data}-bin")
             os.symlink(os.path.realpath(binary), f"{node.data}-bin/tertulia")
             node.populate()
-            for name in names:
-                run, settings = CASES[name]
-                try:
-                    run(node, Queue(node, name, **settings))
-                except Exception as error:
-                    failed += 1
-                    print(f"FAILED: {name}: {error!r}", flush=True)
+            with ThreadPoolExecutor(1) as aside:
+                waiting = aside.submit(lambda: LONG in names and fails(copy.copy(node), LONG))
+                failed = sum(fails(node, name) for name in names if name != LONG) + waiting.result()
         finally:
             for each in (node, *node.others):
                 each.process.kill()
