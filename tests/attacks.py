@@ -14,7 +14,7 @@ import subprocess, sys, tempfile, threading, time
 MIB = 1 << 20
 PASSWORD = "correct horse"
 # src/base/limits.rs: what one address gets without credentials, and what one user gets.
-STRANGER, USER = (32 + 16) // 2 * MIB, 768 // 2 * MIB
+STRANGER, USER, BUFFERS = (32 + 16) // 2 * MIB, 768 // 2 * MIB, 512 // 2 * MIB
 # Buffers of a connection, and what the allocator and the store's caches keep whoever is the client.
 CONNECTION, IDLE_CONNECTION, SLACK = 200 << 10, 32 << 10, 64 * MIB
 HASHES, CACHES = 2 * 128 * MIB, (64 + 64 + 64 + 32) * MIB
@@ -278,7 +278,7 @@ def wrong_passwords(node):
         node.must(201, "POST", "/v1/sessions", right)
 
 
-@attack(5_000 * CONNECTION)
+@attack(5_000 * IDLE_CONNECTION)
 def connections(node):
     yield
     node.held += [node.connect(None) for _ in range(10_500)]
@@ -287,6 +287,19 @@ def connections(node):
         began = time.monotonic()
         node.must(200, "GET", "/v1/users/me", user="victim", client=node.client(source))
         assert time.monotonic() - began < 3, "a new client waits until idle connections time out"
+
+
+@attack(BUFFERS)
+def swollen_buffers(node):
+    """Each connection begins a TLS handshake with 64,000 bytes, which the node keeps until the rest comes."""
+    hello = b"\x01\x00\xff\xf0" + bytes(63_996)
+    records = b"".join(b"\x16\x03\x01\x3e\x80" + hello[at:at + 16_000] for at in range(0, len(hello), 16_000))
+    yield
+    for _ in range(4_900):
+        node.held.append(node.connect(None))
+        with contextlib.suppress(OSError):
+            node.held[-1].sendall(records)
+    node.until('tertulia_http_refused_total{reason="evicted"', 3_000)
 
 
 @attack(STRANGER + 1_000 * IDLE_CONNECTION)

@@ -1,6 +1,8 @@
 //! The open connections of a listener, by address. An address gets its share by the rule of
-//! [`super::shares`]; beyond it, the connection that has been idle longest makes room for the new one.
+//! [`super::shares`]; beyond it, the connection that has been idle longest makes room for the new one. The
+//! memory for their buffers is shared in the same way.
 
+use super::memory::{Account, MemoryFull, Reservation};
 use super::shares::{is_fair, network_of};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +21,13 @@ struct ConnectionTable {
     count: usize,
     /// The number of the latest connection.
     last: u64,
-    by_network: BTreeMap<IpAddr, BTreeMap<u64, Arc<Activity>>>,
+    by_network: BTreeMap<IpAddr, BTreeMap<u64, ListedConnection>>,
+}
+
+struct ListedConnection {
+    activity: Arc<Activity>,
+    /// Kept here and not with the connection, so that an eviction makes room at once.
+    buffers: Option<Reservation>,
 }
 
 struct Activity {
@@ -72,28 +80,30 @@ impl Connections {
             // An address makes room for itself. One that has nothing finds room at the largest.
             let largest = || table.by_network.iter().max_by_key(|(_, open)| open.len());
             let from = if own > 0 { network } else { *largest()?.0 };
-            table.evict_from(from)?;
+            table.evict_from(from, None)?;
         }
         let state = Mutex::new((0, Instant::now()));
         let activity = Arc::new(Activity { evicted: CancellationToken::new(), state });
         (table.last, table.count) = (table.last + 1, table.count + 1);
         let number = table.last;
-        table.by_network.entry(network).or_default().insert(number, activity.clone());
+        let listed = ListedConnection { activity: activity.clone(), buffers: None };
+        table.by_network.entry(network).or_default().insert(number, listed);
         Some(Admitted { table: self.clone(), network, number, activity })
     }
 }
 
 impl ConnectionTable {
-    /// Ends the connection of a network that has been idle longest; `None`: all of them are busy.
-    fn evict_from(&mut self, network: IpAddr) -> Option<()> {
+    /// Ends the connection of a network that has been idle longest, but not `spared`; `None`: all others are busy.
+    fn evict_from(&mut self, network: IpAddr, spared: Option<u64>) -> Option<()> {
         let open = self.by_network.get(&network)?.iter();
+        let others = open.filter(|(number, _)| Some(**number) != spared);
         let (_, number) =
-            open.filter_map(|(number, it)| Some((it.idle_since()?, *number))).min()?;
-        self.remove(network, number)?.evicted.cancel();
+            others.filter_map(|(number, it)| Some((it.activity.idle_since()?, *number))).min()?;
+        self.remove(network, number)?.activity.evicted.cancel();
         Some(())
     }
 
-    fn remove(&mut self, network: IpAddr, number: u64) -> Option<Arc<Activity>> {
+    fn remove(&mut self, network: IpAddr, number: u64) -> Option<ListedConnection> {
         let open = self.by_network.get_mut(&network)?;
         let removed = open.remove(&number)?;
         if open.is_empty() {
@@ -108,6 +118,25 @@ impl Admitted {
     /// Returns when the connection has to end, because its place was given to another one.
     pub async fn evicted(&self) {
         self.activity.evicted.cancelled().await;
+    }
+
+    /// Charges the connection's buffers with so many bytes, instead of what they were charged before. Idle
+    /// connections of the same address make room.
+    ///
+    /// # Errors
+    /// [`MemoryFull`]: the others are all busy, or this one is evicted. It has to end.
+    pub fn charge(&self, account: &Account, bytes: usize) -> Result<(), MemoryFull> {
+        let mut table = self.table.lock();
+        loop {
+            let open = table.by_network.get_mut(&self.network);
+            let listed = open.and_then(|open| open.get_mut(&self.number)).ok_or(MemoryFull)?;
+            let held = listed.buffers.get_or_insert_with(|| account.empty());
+            if held.grow_to(bytes).is_ok() {
+                held.set(bytes);
+                return Ok(());
+            }
+            table.evict_from(self.network, Some(self.number)).ok_or(MemoryFull)?;
+        }
     }
 
     /// Notes that a request begins.
@@ -179,5 +208,24 @@ mod tests {
         drop((open, other));
         let table = table.lock();
         assert_eq!((table.count, table.by_network.len()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn idle_connections_make_room_for_the_buffers_of_their_address() {
+        use crate::base::limits::CONNECTIONS_BYTES_MAX as ALL;
+        let (table, memory) = (Connections::new(10), crate::base::memory::Memory::default());
+        let open: Vec<_> = (0..3).map(|_| table.admit(at(1), false).unwrap()).collect();
+        let account = memory.of_connections(at(1), false);
+        open.iter().for_each(|it| it.charge(&account, ALL / 8).unwrap());
+        let _busy = open[1].busy();
+        open[0].charge(&account, ALL / 8 * 3).unwrap();
+        assert_eq!((evicted(&open), memory.taken()), (vec![false, false, true], ALL / 2));
+        assert_eq!(open[0].charge(&account, ALL / 2), Err(MemoryFull));
+        assert_eq!(open[2].charge(&account, 1), Err(MemoryFull), "it is evicted");
+        let proxy = table.admit(at(2), true).unwrap();
+        proxy.charge(&memory.of_connections(at(2), true), ALL / 8 * 3).unwrap();
+        assert!(memory.of_connections(at(3), false).reserve(ALL / 64).is_ok());
+        drop((open, proxy));
+        assert_eq!(memory.taken(), 0);
     }
 }

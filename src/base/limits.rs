@@ -4,9 +4,15 @@
 
 use std::time::Duration;
 
-/// Open client connections, shared by address. The buffers of each take 32 KiB while it is idle and some
-/// 200 KiB while it is busy, beside [`USERS_BYTES_MAX`]. Metric `tertulia_http_connections`.
+/// Open client connections, shared by address. Metric `tertulia_http_connections`.
 pub const CONNECTIONS_MAX: usize = 10_000;
+/// Bytes of memory for the TLS and HTTP buffers of all client connections, shared by address. Above it the
+/// address's longest idle connection is closed. Metric `tertulia_http_memory_bytes`.
+pub const CONNECTIONS_BYTES_MAX: usize = 512 << 20;
+/// Bytes that each connection is charged. `tests/attacks.py BINARY figures` measures what an idle one takes.
+pub const CONNECTION_BYTES: usize = 32 << 10;
+/// Bytes to which a connection's buffers grow at most for what it reads, and again for what it cannot write.
+pub const CONNECTION_BUFFER_BYTES_MAX: usize = 128 << 10;
 /// Client requests being worked on, waits not counted; shared by user, with all strangers as one. Above it
 /// 503 `overloaded`. Metric `tertulia_http_requests_in_flight`.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 2_048;

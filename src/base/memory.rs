@@ -1,8 +1,11 @@
-//! The memory that clients make a node hold: requests, their bodies, frames, messages on their way out, and
-//! answers that are not read yet. Every byte is charged to an [`Account`], by the rule of [`super::shares`].
+//! The memory that clients make a node hold: the buffers of connections, requests, their bodies, frames, messages
+//! on their way out, and answers that are not read yet. Every byte is charged to an [`Account`], by the rule of
+//! [`super::shares`].
 
 use super::ids::UserId;
-use super::limits::{REFUSALS_BYTES_MAX, STRANGERS_BYTES_MAX, USERS_BYTES_MAX};
+use super::limits::{
+    CONNECTIONS_BYTES_MAX, REFUSALS_BYTES_MAX, STRANGERS_BYTES_MAX, USERS_BYTES_MAX,
+};
 use super::shares::{Ledger, network_of};
 use bytes::Bytes;
 use std::net::IpAddr;
@@ -29,6 +32,7 @@ struct Pools {
     addresses: Ledger<IpAddr>,
     strangers: Ledger<IpAddr>,
     refusals: Ledger<IpAddr>,
+    connections: Ledger<IpAddr>,
 }
 
 /// The pool from which an account is served.
@@ -37,6 +41,7 @@ enum Payer {
     User(UserId),
     Stranger,
     Refused,
+    Connection { is_proxy: bool },
 }
 
 /// A client's claim on the memory.
@@ -69,6 +74,7 @@ impl Memory {
             addresses: Ledger::new(users_bytes / 2 * 3),
             strangers: Ledger::new(strangers_bytes),
             refusals: Ledger::new(REFUSALS_BYTES_MAX),
+            connections: Ledger::new(CONNECTIONS_BYTES_MAX),
         })))
     }
 
@@ -90,11 +96,19 @@ impl Memory {
         self.account(Payer::Refused, address)
     }
 
+    /// The account for the buffers of an address's connections: a connection belongs to no user. `is_proxy`: the
+    /// address stands for many clients, and may take all but an eighth of the pool.
+    #[must_use]
+    pub fn of_connections(&self, address: IpAddr, is_proxy: bool) -> Account {
+        self.account(Payer::Connection { is_proxy }, address)
+    }
+
     /// Bytes that all accounts hold together.
     #[must_use]
     pub fn taken(&self) -> usize {
         let pools = self.lock();
-        pools.users.total() + pools.strangers.total() + pools.refusals.total()
+        let by_address = [&pools.strangers, &pools.refusals, &pools.connections];
+        pools.users.total() + by_address.map(Ledger::total).iter().sum::<usize>()
     }
 
     fn account(&self, payer: Payer, address: IpAddr) -> Account {
@@ -114,6 +128,10 @@ impl Pools {
             }
             Payer::Stranger => self.strangers.allows(*network, more),
             Payer::Refused => self.refusals.allows(*network, more),
+            Payer::Connection { is_proxy } => {
+                (is_proxy && self.connections.total() + more <= CONNECTIONS_BYTES_MAX / 8 * 7)
+                    || self.connections.allows(*network, more)
+            }
         }
     }
 
@@ -125,6 +143,7 @@ impl Pools {
             }
             Payer::Stranger => &mut self.strangers,
             Payer::Refused => &mut self.refusals,
+            Payer::Connection { .. } => &mut self.connections,
         };
         by_address.resize(*network, before, after);
     }
@@ -136,7 +155,7 @@ impl Account {
     pub fn user(&self) -> Option<UserId> {
         match self.payer {
             Payer::User(user) => Some(user),
-            Payer::Stranger | Payer::Refused => None,
+            Payer::Stranger | Payer::Refused | Payer::Connection { .. } => None,
         }
     }
 

@@ -50,10 +50,10 @@ pub(super) struct Door {
 }
 
 /// An open connection: counted, and holding one of the listener's places.
-struct OpenConnection(Admitted);
+struct OpenConnection(Arc<Admitted>);
 
 impl OpenConnection {
-    fn new(admitted: Admitted) -> Arc<Self> {
+    fn new(admitted: Arc<Admitted>) -> Arc<Self> {
         metrics::gauge!("tertulia_http_connections").increment(1.0);
         Arc::new(Self(admitted))
     }
@@ -71,7 +71,7 @@ impl Door {
         self: Arc<Self>,
         stream: Box<dyn ByteStream>,
         far: SocketAddr,
-        admitted: Admitted,
+        admitted: Arc<Admitted>,
     ) {
         let place = OpenConnection::new(admitted);
         tokio::select! {

@@ -11,6 +11,7 @@
 
 mod answers;
 pub mod body;
+mod buffers;
 mod connection;
 mod gzip;
 mod heads;
@@ -25,6 +26,7 @@ use crate::base::connections::Connections;
 use crate::base::limits;
 use crate::base::memory::Memory;
 use crate::base::seams::{ByteStream, Listener, Spawn};
+use buffers::ChargedSocket;
 use connection::Door;
 use ipnet::IpNet;
 use poem::Response;
@@ -42,7 +44,7 @@ pub type App = Arc<dyn DynEndpoint<Output = Response>>;
 /// What a listener allows its clients.
 #[derive(Clone)]
 pub struct Options {
-    /// The node's memory for clients: large heads are charged to it.
+    /// The node's memory for clients: the buffers of connections and large heads are charged to it.
     pub memory: Memory,
     /// Open connections, shared by address.
     pub connections_max: usize,
@@ -137,7 +139,10 @@ async fn accept_all(listener: Box<dyn Listener>, door: &Arc<Door>) {
             metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
             continue;
         };
-        let served = door.clone().serve(stream, far, admitted);
+        let (admitted, account) =
+            (Arc::new(admitted), door.options.memory.of_connections(far.ip(), is_proxy));
+        let Ok(socket) = ChargedSocket::new(stream, admitted.clone(), account) else { continue };
+        let served = door.clone().serve(Box::new(socket), far, admitted);
         door.spawn.task(Box::pin(door.tasks.track_future(served)));
     }
 }

@@ -67,7 +67,7 @@ pub const METRICS: &[Metric] = &[
     metric("tertulia_http_connections", Gauge, Count, &[],
         "Open client connections."),
     metric("tertulia_http_memory_bytes", Gauge, Bytes, &[],
-        "Memory charged to clients: requests, bodies, frames, and answers that are not read yet."),
+        "Memory charged to clients: connections, requests, bodies, frames, and answers that are not read yet."),
     metric("tertulia_http_refused_total", Counter, Count, &["reason"],
         "Connections and requests turned away before they reached a handler."),
     metric("tertulia_certificate_expiry_timestamp_seconds", Gauge, Seconds, &[],
