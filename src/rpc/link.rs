@@ -211,7 +211,12 @@ impl ClassConnection {
                 Err(error) => {
                     let why = error.to_string();
                     if said.as_ref() != Some(&why) {
-                        tracing::warn!(%node, class = ?self.class, error = why, "not connected");
+                        // One warning for a node, and not one for each of its connections.
+                        if self.class == Class::Control {
+                            tracing::warn!(%node, error = why, "not connected");
+                        } else {
+                            tracing::debug!(%node, class = ?self.class, error = why, "not connected");
+                        }
                         said = Some(why);
                     }
                 }
