@@ -221,6 +221,20 @@ def a_redrive_counts_each_letter_once_whatever_became_of_it(node, letters):
 
 
 @case()
+def a_redrive_into_a_full_queue_moves_what_fits_and_then_says_why(node, letters):
+    queue = Queue(node, "narrow", dead_letter=letters.name)
+    queue.send(*["x" * 10_000] * 3)
+    for message in queue.receive(max_messages=3):
+        queue.release(message, "poison")
+    eventually("the letters are moved", lambda: len(letters.browse()) == 3 and not queue.browse("&state=dead"))
+    queue.must(200, "PATCH", "", {"max_bytes": 25_000})
+    some = letters.must(200, "POST", "/redrives", {})
+    same((some["moved_count"], some["remaining_count"]), (2, 1))
+    refusal = letters.must(429, "POST", "/redrives", {})
+    assert refusal["code"] == "quota" and len(letters.browse()) == 1, refusal
+
+
+@case()
 def two_new_times_at_once_are_answered_with_the_one_that_holds(node, queue):
     for _ in range(20):
         [sent], delays, answers = queue.send("x", delay_seconds=3600), [500, 900], []

@@ -29,7 +29,13 @@ const PLAIN_STYLE: &str = "\
     body{font:17px/1.5 system-ui,sans-serif;max-width:48em;margin:2em auto;padding:0 1em}\
     li{margin:.5em 0}code,pre{font-size:.9em}pre{overflow-x:auto;padding:1em;background:#8882}\
     table{border-collapse:collapse}td,th{padding:.3em 1em .3em 0;text-align:left;vertical-align:top;\
-    border-bottom:1px solid #8884}";
+    border-bottom:1px solid #8884}td{overflow-wrap:anywhere}\
+    form:not([hidden]){display:flex;flex-wrap:wrap;gap:1em;align-items:end}form table,progress{width:100%}\
+    label{display:grid;font-size:.9em}input,button{font:inherit;padding:.3em .6em}";
+
+/// The page that brings dead letters back.
+const REDRIVE_PAGE: &str = include_str!("docs/redrive.html");
+const REDRIVE_SCRIPT: &str = include_str!("docs/redrive.js");
 
 /// Only what the page brings itself, and calls to this node. Its scripts are named by their hashes.
 fn policy(scripts: &[String]) -> HeaderValue {
@@ -51,23 +57,28 @@ pub fn routes(route: Route) -> Route {
         LazyLock::new(|| Document::new("Tertulia MOM routes", legacy::json(), legacy::yaml()));
     let route = API
         .serve(route, "")
-        .at("/docs/websocket", plain_page("WebSocket", include_str!("docs/websocket.html")));
+        .at("/docs/websocket", plain_page("WebSocket", include_str!("docs/websocket.html"), None))
+        .at("/redrive", plain_page("Redrive", REDRIVE_PAGE, Some(REDRIVE_SCRIPT)));
     MOM.serve(route, "/mom")
 }
 
 /// The page at `/`: it leads to all others.
 pub fn index() -> impl Endpoint {
-    plain_page("Tertulia", include_str!("docs/index.html"))
+    plain_page("Tertulia", include_str!("docs/index.html"), None)
 }
 
-/// A page of text, without scripts.
-fn plain_page(title: &str, body: &str) -> impl Endpoint + use<> {
+/// A page in the plain style, with a script of its own or none.
+fn plain_page(title: &str, body: &str, script: Option<&str>) -> impl Endpoint + use<> {
+    // A browser changes line ends before it hashes a script.
+    let script = script.map(|script| script.replace("\r\n", "\n"));
+    let tag = script.as_ref().map_or_else(String::new, |it| format!("<script>{it}</script>\n"));
     let html = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-        <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n<style>{PLAIN_STYLE}</style>\n{body}</html>\n"
+        <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n<style>{PLAIN_STYLE}</style>\n{body}{tag}</html>\n"
     );
-    get(File::new("text/html; charset=utf-8", html).endpoint())
+    let policy = policy(script.as_slice());
+    get(File { policy, ..File::new("text/html; charset=utf-8", html) }.endpoint())
 }
 
 /// An OpenAPI document and its page.

@@ -207,6 +207,7 @@ pub const TAGS: &[(&str, &str)] = &[
 pub const DOCUMENTS: &[&str] = &[
     "/",
     "/docs/websocket",
+    "/redrive",
     "/openapi.json",
     "/openapi.yaml",
     "/docs",
