@@ -18,7 +18,7 @@
 //! | 7 | [`broker`] | the product's rules: users, rights, queues, send, receive, settle |
 //! | 6 | [`replication`] | coordinator, dispatcher, replica: the I/O of streams |
 //! | 5 | [`metadata`] | registers and the catalog of what they decided |
-//! | 4 | [`store`], [`rpc`], [`membership`], [`httpd`] | the disk (redb behind a journal, one writer, group commit); calls between nodes; gossip: who seems alive, and where; the HTTP server |
+//! | 4 | [`store`], [`rpc`], [`membership`], [`httpd`] | the disk (a journal, redb behind it, one writer, group commit); calls between nodes; gossip: who seems alive, and where; the HTTP server |
 //! | 3 | [`protocol`] | the rules as pure functions: quorums, leases, streams, records |
 //! | 2 | [`message`], [`layout`], [`security`] | envelopes; placement; keys and seals |
 //! | 1 | [`crdt`], [`config`], [`telemetry`] | state that merges; settings; logs and metrics |

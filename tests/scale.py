@@ -171,8 +171,8 @@ def long_queue(node, given):
     rss, peak = node.rss_mib()
     tell("memory, messages waiting", rss, "MiB", given.messages_mib)
     tell("memory, messages waiting, peak", peak, "MiB")
-    size = os.path.getsize(f"{node.folder}/data/tertulia.redb")
-    tell("file", size / (1 << 20), "MiB")
+    size = sum(file.stat().st_blocks * 512 for file in os.scandir(f"{node.folder}/data/store"))
+    tell("store", size / (1 << 20), "MiB")
 
     def timed(label, bound):
         client = Client(node, token)

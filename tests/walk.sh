@@ -57,7 +57,7 @@ problem() { want "$1"; is .code "$2"; grep -qi '^content-type: application/probl
 echo "1. start on an empty folder"
 start
 echo "   ready after $ready_ms ms"
-for file in ca.pem secret tertulia.redb pid; do [ -e "data/$file" ] || die "no data/$file"; done
+for file in ca.pem secret store/tables.redb store/journal pid; do [ -e "data/$file" ] || die "no data/$file"; done
 [ "$(stat -c %a data)" = 700 ] || die "the folder is not private"
 [ "$(cat data/pid)" = "$pid" ] || die "the pid file names another process"
 grep -q "https://.*:$port" node.out || die "the start does not say where the API is"

@@ -270,6 +270,18 @@ pub const STORE_WAITING_BYTES_RESERVE: usize = 8 << 20;
 pub const COMMIT_ROWS_MAX: usize = 8_192;
 /// Bytes in one commit.
 pub const COMMIT_BYTES_MAX: usize = 16 << 20;
+/// Bytes of one segment of the journal. A start after a kill reads two of them, and the rows of two are in memory,
+/// without the payloads. Setting `store.segment_bytes`. Metric `tertulia_journal_segments`.
+pub const SEGMENT_BYTES: u64 = 16 << 20;
+/// Rows in memory after which a checkpoint puts them into the tables; as many again are on their way there. Metric
+/// `tertulia_checkpoint_seconds`.
+pub const MEMTABLE_ROWS_MAX: usize = 16_384;
+/// Age of a segment from which its next commit begins a checkpoint. Until then, a damaged record costs a whole
+/// commit if the node is killed; in the tables it would cost one row.
+pub const SEGMENT_TIME: Duration = Duration::from_secs(60);
+/// Segments of which less than a quarter is in use and that are left as they are: a queue that is being read
+/// empties them soon. The payloads of further ones are moved into the tables.
+pub const SPARSE_SEGMENTS_MAX: usize = 4;
 /// Bytes of free disk below which sends are refused with 503 `overloaded`; settles and deletes go
 /// on. Setting `store.reserve_bytes`. Metric `tertulia_store_free_bytes`.
 pub const DISK_RESERVE_BYTES: u64 = 256 << 20;

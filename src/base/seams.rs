@@ -7,6 +7,7 @@ pub use super::rng::Rng;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A byte stream between two ends.
@@ -60,7 +61,15 @@ pub trait Net: Send + Sync {
     fn bind(&self, at: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 }
 
-/// A file of bytes that loses what was not synced when the power goes: what lies under the store.
+/// The two files under a store. They are one thing: neither is of use without the other.
+pub trait Disk: Send + Sync + std::fmt::Debug {
+    /// The file of the tables.
+    fn tables(&self) -> Arc<dyn BlockFile>;
+    /// The file of the journal.
+    fn journal(&self) -> Arc<dyn BlockFile>;
+}
+
+/// A file of bytes that loses what was not synced when the power goes.
 pub trait BlockFile: Send + Sync + std::fmt::Debug {
     /// Its length in bytes.
     ///
@@ -77,7 +86,7 @@ pub trait BlockFile: Send + Sync + std::fmt::Debug {
     /// Fills the buffer from an offset.
     ///
     /// # Errors
-    /// As the disk says; reading past the end is one.
+    /// As the disk says; reading past the end is `UnexpectedEof`.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
     /// Writes at an offset.
     ///
@@ -89,6 +98,11 @@ pub trait BlockFile: Send + Sync + std::fmt::Debug {
     /// # Errors
     /// As the disk says.
     fn set_len(&self, len: u64) -> io::Result<()>;
+    /// Gives the blocks of a range back to the disk; they read as zeros then, and the file keeps its length.
+    ///
+    /// # Errors
+    /// As the disk says; not every file system can do it.
+    fn discard(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Returns when all that was written is durable.
     ///
     /// # Errors

@@ -34,13 +34,13 @@ Name all copies in the first run if you can. A recovered node forgets what was d
 is taken in later may bring back deleted users, API keys, queues and topics, and acknowledged messages.
 
 Example:
-  TERTULIA_DATA_DIR=/var/lib/tertulia tertulia cluster recover --with from-node-2/tertulia.redb")]
+  TERTULIA_DATA_DIR=/var/lib/tertulia tertulia cluster recover --with from-node-2/store")]
 pub(super) struct RecoverFlags {
     #[command(flatten)]
     node: ServeFlags,
-    /// Take in what the store of another member has, its `tertulia.redb`, copied to this machine; may be given
+    /// Take in what the store of another member has, its folder `store`, copied to this machine; may be given
     /// several times, and later too, as long as this node is the only member
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FOLDER")]
     with: Vec<PathBuf>,
     /// Do not ask
     #[arg(long)]
@@ -103,9 +103,12 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), Ends> {
 
 /// One that is not there must not be made.
 fn is_there(path: &Path) -> Result<(), Ends> {
-    match path.exists() {
-        true => Ok(()),
-        false => Err(Ends::with(FOLDER, anyhow!("{} does not exist", path.display()))),
+    match FileDisk::FILES.iter().map(|name| path.join(name)).find(|file| !file.exists()) {
+        None => Ok(()),
+        Some(file) => Err(Ends::with(
+            FOLDER,
+            anyhow!("{} does not exist; nothing was changed", file.display()),
+        )),
     }
 }
 

@@ -4,7 +4,7 @@ use super::{CONFIGURATION, Ends, FAILURE, FOLDER, ServeFlags, bench, remote};
 use crate::api::Readiness;
 use crate::base::rng::SystemRng;
 use crate::base::seams::{Clock as _, Spawn as _, SystemSpawn};
-use crate::config::{self, LogFormat, SECRET_VARIABLE, Settings};
+use crate::config::{self, LogFormat, SECRET_VARIABLE, Settings, StoreSettings};
 use crate::node::{Node, Parts, StartError, folder, uncertified};
 use crate::security::{ClientCa, ClusterSecret, Keys};
 use crate::store::{FileDisk, LockedOrIo, Store};
@@ -84,17 +84,16 @@ pub(super) fn ca(flags: &ServeFlags) -> Result<(), Ends> {
 pub(super) fn compact(flags: &ServeFlags) -> Result<(), Ends> {
     let settings = settings(flags)?;
     let path = settings.data_dir.join(folder::STORE);
-    let bytes =
-        || std::fs::metadata(&path).map(|it| it.len()).with_context(|| path.display().to_string());
+    let bytes = || FileDisk::taken_bytes(&path).with_context(|| path.display().to_string());
     // One that is not there must not be made.
     let before = bytes()?;
     let store = disk(&settings)?;
-    Store::compact(Arc::new(store), COMPACT_CACHE_BYTES)
+    Store::compact(&store, &StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store })
         .map_err(|error| Ends::with(FAILURE, error))?;
     print(format!("{}: {before} bytes before, {} now\n", path.display(), bytes()?))
 }
 
-/// The file of the store, for this process alone.
+/// The files of the store, for this process alone.
 pub(super) fn disk(settings: &Settings) -> Result<FileDisk, Ends> {
     FileDisk::open(settings.data_dir.join(folder::STORE)).map_err(|error| {
         let code = if matches!(error, LockedOrIo::Locked { .. }) { FOLDER } else { FAILURE };

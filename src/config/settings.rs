@@ -168,6 +168,9 @@ pub struct FirstAdmin {
 pub struct StoreSettings {
     /// `store.cache_bytes`: bytes of the page cache, at least 1 MiB.
     pub cache_bytes: usize,
+    /// `store.segment_bytes`: bytes of one segment of the journal, 1 to 64 MiB. A store keeps the size that it was
+    /// made with.
+    pub segment_bytes: u64,
     /// `store.reserve_bytes`: bytes of free disk below which sends are refused, at least 32 MiB.
     pub reserve_bytes: u64,
 }
@@ -218,6 +221,7 @@ impl Default for Settings {
             auth: AuthSettings { registration: RegistrationPolicy::Auto, first_admin: None },
             store: StoreSettings {
                 cache_bytes: limits::CACHE_BYTES,
+                segment_bytes: limits::SEGMENT_BYTES,
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
             },
             shutdown: ShutdownSettings { grace: Duration::from_secs(10) },
@@ -424,6 +428,7 @@ fn check_store(raw: &RawStore) -> Result<StoreSettings, SettingFault> {
     let most = usize::MAX >> 1;
     Ok(StoreSettings {
         cache_bytes: bytes_within("store.cache_bytes", raw.cache_bytes, 1 << 20, most)?,
+        segment_bytes: within("store.segment_bytes", raw.segment_bytes, 1 << 20, 64 << 20)?,
         reserve_bytes: within("store.reserve_bytes", raw.reserve_bytes, least, u64::MAX >> 1)?,
     })
 }

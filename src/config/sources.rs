@@ -51,6 +51,7 @@ const KEYS: &[(&str, Form)] = &[
     ("auth.admin_username", Form::Text),
     ("auth.admin_password_file", Form::Text),
     ("store.cache_bytes", Form::Number),
+    ("store.segment_bytes", Form::Number),
     ("store.reserve_bytes", Form::Number),
     ("shutdown.grace_seconds", Form::Number),
     ("log.format", Form::Text),
@@ -158,6 +159,8 @@ raw! {
     RawStore {
         /// `store.cache_bytes`
         cache_bytes: u64,
+        /// `store.segment_bytes`
+        segment_bytes: u64,
         /// `store.reserve_bytes`
         reserve_bytes: u64,
     }

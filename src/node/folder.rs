@@ -2,14 +2,17 @@
 
 use crate::base::rng::Rng;
 use crate::security::ClusterSecret;
+use crate::store::FileDisk;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
-/// The store's file within the folder.
-pub const STORE: &str = "tertulia.redb";
+/// The store's own folder within the data folder.
+pub const STORE: &str = "store";
+/// The store of earlier versions, which is not read.
+const OLD_STORE: &str = "tertulia.redb";
 /// What clients trust.
 pub const CA: &str = "ca.pem";
 /// The cluster secret, where none is configured.
@@ -33,6 +36,11 @@ pub enum FolderError {
     /// It holds other things.
     #[error("{0} is not empty and holds no Tertulia data; choose another data_dir or empty it")]
     Foreign(PathBuf),
+    /// It is of an earlier version.
+    #[error(
+        "{0} is a store of a format that was never released; choose another data_dir or empty it"
+    )]
+    OldFormat(PathBuf),
     /// The secret cannot be used.
     #[error("{path}: {reason}")]
     Secret {
@@ -60,10 +68,14 @@ pub fn prepare(folder: &Path) -> Result<(), FolderError> {
         Err(error) => Err(io(folder)(error)),
         Ok(entries) => {
             let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+            if names.iter().any(|name| name == OLD_STORE) {
+                return Err(FolderError::OldFormat(folder.join(OLD_STORE)));
+            }
             // A folder in which a start was cut short, or that was prepared with settings or a
             // secret, is ours too.
-            let known = [STORE, CA, SECRET, SETUP_TOKEN, PID, "tertulia.toml"];
-            let ours = names.iter().any(|name| known.iter().any(|k| *name == **k));
+            let known = [CA, SECRET, SETUP_TOKEN, PID, "tertulia.toml"];
+            let ours = names.iter().any(|name| known.iter().any(|k| *name == **k))
+                || is_store(&folder.join(STORE));
             // A disk of its own has this in its root.
             let is_empty = names.iter().all(|name| name == "lost+found");
             if is_empty || ours {
@@ -73,6 +85,13 @@ pub fn prepare(folder: &Path) -> Result<(), FolderError> {
             Err(FolderError::Foreign(folder.to_owned()))
         }
     }
+}
+
+/// Whether a folder holds a store's files and nothing else: other programs have folders of that name too.
+fn is_store(path: &Path) -> bool {
+    let is_own =
+        |entry: fs::DirEntry| FileDisk::FILES.iter().any(|name| entry.file_name() == *name);
+    fs::read_dir(path).is_ok_and(|entries| entries.flatten().all(is_own))
 }
 
 /// Writes a file so that a reader sees the old one or the whole new one, and a crash leaves one
@@ -123,7 +142,9 @@ pub fn secret(
     match fs::read_to_string(&path) {
         Ok(text) => parse(&Zeroizing::new(text), &path),
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
-            let data = fs::metadata(folder.join(STORE)).is_ok_and(|store| store.len() > 0);
+            let data = FileDisk::FILES.iter().any(|name| {
+                folder.join(STORE).join(name).metadata().is_ok_and(|file| file.len() > 0)
+            });
             if data {
                 let reason = "it is missing, and the data beside it cannot be read without it; \
                               put it back";
@@ -162,8 +183,12 @@ mod tests {
         prepare(&missing).unwrap();
         fs::write(missing.join("notes.txt"), "mine").unwrap();
         assert!(matches!(prepare(&missing), Err(FolderError::Foreign(_))));
-        fs::write(missing.join(STORE), "").unwrap();
+        drop(FileDisk::open(missing.join(STORE)).unwrap());
         prepare(&missing).unwrap();
+        fs::write(missing.join(STORE).join("index.js"), "mine").unwrap();
+        assert!(matches!(prepare(&missing), Err(FolderError::Foreign(_))));
+        fs::write(missing.join(OLD_STORE), "").unwrap();
+        assert!(matches!(prepare(&missing), Err(FolderError::OldFormat(_))));
         assert_eq!(fs::read_to_string(missing.join("notes.txt")).unwrap(), "mine");
     }
 

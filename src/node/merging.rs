@@ -15,8 +15,8 @@ use crate::base::clock::ServiceClock;
 use crate::base::hlc::HlcClock;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::limits;
-use crate::base::seams::{BlockFile, Clock, Spawn};
-use crate::config::{RegistrationPolicy, Settings};
+use crate::base::seams::{Clock, Disk, Spawn};
+use crate::config::{RegistrationPolicy, Settings, StoreSettings};
 use crate::layout::members::Layout;
 use crate::metadata::{Catalog, Draft, Layouts, Registers, recovering};
 use crate::protocol::op::{Reply, Request};
@@ -58,7 +58,7 @@ pub struct TakenIn {
 }
 
 /// Another member's store, and what people call it.
-pub type NamedStore = (String, Arc<dyn BlockFile>);
+pub type NamedStore = (String, Arc<dyn Disk>);
 
 /// Records as a store has them.
 type StoredRecords = [(RecordKey, Arc<Record>)];
@@ -144,22 +144,18 @@ fn identity(
 ///
 /// # Errors
 /// What is wrong with it, for people.
-pub fn whose(
-    parts: &Parts,
-    settings: &Settings,
-    file: Arc<dyn BlockFile>,
-) -> Result<NodeId, String> {
+pub fn whose(parts: &Parts, settings: &Settings, file: Arc<dyn Disk>) -> Result<NodeId, String> {
     let keys = Keys::derive(&parts.secret, &settings.cluster.name);
-    let open = Store::open(file, settings.store.cache_bytes).map_err(StartError::from);
+    let open = Store::open(file, &settings.store).map_err(StartError::from);
     let read = open.and_then(|open| identity(&open, &keys, settings));
     read.map(|(identity, _)| identity.node).map_err(|error| plain(&error))
 }
 
 impl StoreOpener<'_> {
     /// Opens the store of another member. `known`: the records of the node that takes it in.
-    fn open(&self, file: Arc<dyn BlockFile>, known: Arc<Catalog>) -> Result<Other, StartError> {
+    fn open(&self, file: Arc<dyn Disk>, known: Arc<Catalog>) -> Result<Other, StartError> {
         let Self { keys, settings, clock, spawn } = self;
-        let open = Store::open(file, settings.store.cache_bytes)?;
+        let open = Store::open(file, &settings.store)?;
         let (identity, stamp) = identity(&open, keys, settings)?;
         let records = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
         let records = records.map_err(|error| StartError::Records(error.to_string()))?;
@@ -202,7 +198,7 @@ pub async fn take_in(
     let (clock, spawn) = (parts.clock.clone(), parts.spawn.clone());
     let opener = StoreOpener { keys, settings, clock, spawn };
     // Read before the node starts, because it forgets them then.
-    let deleted = tombstones(parts.disk.clone(), settings.store.cache_bytes)?;
+    let deleted = tombstones(parts.disk.clone(), &settings.store)?;
     let node = Node::start(parts, unseen(settings)).await?;
     let (mut taken, mut ended) = (TakenIn::default(), Vec::new());
     for (name, file) in others {
@@ -238,8 +234,8 @@ pub async fn take_in(
 }
 
 /// The deletions that a store remembers.
-fn tombstones(file: Arc<dyn BlockFile>, cache_bytes: usize) -> Result<Tombstones, StartError> {
-    let open = Store::open(file, cache_bytes)?;
+fn tombstones(file: Arc<dyn Disk>, settings: &StoreSettings) -> Result<Tombstones, StartError> {
+    let open = Store::open(file, settings)?;
     let records = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
     let records = records.map_err(|error| StartError::Records(error.to_string()))?;
     let free = records.all().into_iter().filter(|(_, record)| record.state == RecordState::Free);
@@ -399,7 +395,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::metadata::testing::{queue, registers_alone};
-    use crate::store::{FileDisk, scratch, scratch_at};
+    use crate::store::{FileDisk, scratch, scratch_at, small};
 
     /// The records of a copy that has one queue.
     fn copy_with_queue(version: u64, updated_ms: u64) -> [(RecordKey, Arc<Record>); 1] {
@@ -423,18 +419,20 @@ mod tests {
 
     #[tokio::test]
     async fn g17_a_deleted_name_that_is_forgotten_during_the_merge_does_not_come_back() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let (store, (key, draft)) = (scratch_at(file.path()), queue("q"));
+        let folder = tempfile::tempdir().unwrap();
+        let (store, (key, draft)) = (scratch_at(folder.path()), queue("q"));
         let before = registers_alone(NodeId(1), store.clone());
         before.change(key.clone(), 0, draft.clone()).await.unwrap();
         let free = Draft { state: RecordState::Free, value: Value::Nothing, ..draft };
         before.change(key.clone(), 1, free).await.unwrap();
         store.close().await;
-        // The registers keep their file locked.
-        let unlocked = tempfile::NamedTempFile::new().unwrap();
-        std::fs::copy(file.path(), unlocked.path()).unwrap();
+        // The registers keep their files locked.
+        let unlocked = tempfile::tempdir().unwrap();
+        for name in FileDisk::FILES {
+            std::fs::copy(folder.path().join(name), unlocked.path().join(name)).unwrap();
+        }
         let deleted =
-            tombstones(Arc::new(FileDisk::open(unlocked.path()).unwrap()), 1 << 20).unwrap();
+            tombstones(Arc::new(FileDisk::open(unlocked.path()).unwrap()), &small()).unwrap();
 
         let forgetful = registers_alone(NodeId(1), scratch());
         take_names(&forgetful, &copy_with_queue(1, 100), &deleted, &mut TakenIn::default()).await;

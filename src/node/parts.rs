@@ -2,7 +2,7 @@
 
 use crate::base::clock::SystemClock;
 use crate::base::rng::SystemRng;
-use crate::base::seams::{BlockFile, Clock, Net, Rng, Spawn, SystemNet, SystemSpawn};
+use crate::base::seams::{Clock, Disk, Net, Rng, Spawn, SystemNet, SystemSpawn};
 use crate::security::ClusterSecret;
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ pub const PASSWORD_COST_LOG2: u8 = 17;
 pub struct Parts {
     /// The network.
     pub net: Arc<dyn Net>,
-    /// The file under the store.
-    pub disk: Arc<dyn BlockFile>,
+    /// The files under the store.
+    pub disk: Arc<dyn Disk>,
     /// The clocks.
     pub clock: Arc<dyn Clock>,
     /// Entropy.
@@ -43,7 +43,7 @@ impl Parts {
     /// The operating system's parts around a disk and a secret.
     #[must_use]
     pub fn system(
-        disk: Arc<dyn BlockFile>,
+        disk: Arc<dyn Disk>,
         secret: ClusterSecret,
         metrics: Arc<dyn Fn() -> String + Send + Sync>,
     ) -> Self {

@@ -103,7 +103,7 @@ impl SurvivingCopy {
     /// [`NotRecovered`].
     pub fn open(parts: &Parts, settings: &Settings) -> Result<Self, NotRecovered> {
         let keys = Keys::derive(&parts.secret, &settings.cluster.name);
-        let store = Store::open(parts.disk.clone(), settings.store.cache_bytes);
+        let store = Store::open(parts.disk.clone(), &settings.store);
         let store = store.map_err(StartError::from)?;
         let get = |key| store.get(Table::Node, key).map_err(StartError::from);
         let (Some(identity), Some(stamp)) = (get(NodeIdentity::KEY)?, get(Stamp::KEY)?) else {

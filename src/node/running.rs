@@ -208,7 +208,7 @@ impl Node {
         settings: &Settings,
         keys: &Arc<Keys>,
     ) -> Result<Born, StartError> {
-        let open = Store::open(parts.disk.clone(), settings.store.cache_bytes)?;
+        let open = Store::open(parts.disk.clone(), &settings.store)?;
         let identity = match open.get(Table::Node, NodeIdentity::KEY)? {
             Some(row) => NodeIdentity::read(&row)?,
             None => NodeIdentity {

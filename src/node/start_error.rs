@@ -86,7 +86,7 @@ pub enum StartError {
     #[error(
         "the data is an older copy of what node {node} had, or a write in its journal is damaged: something that it \
          has answered for is gone. So it does not start, and keeps the data. If most of the members are there, \
-         move tertulia.redb away, start the node again, and put it in its own old place with `tertulia cluster \
+         move the folder `store` away, start the node again, and put it in its own old place with `tertulia cluster \
          replace OLD NEW` (`tertulia cluster status` shows both ids); if not, `tertulia cluster recover` makes the best copy a cluster of its own"
     )]
     OlderCopy {

@@ -1,12 +1,32 @@
-//! How a row's value lies in the file: `[tag][crc32c, little endian][bytes]`.
+//! How a row's value lies in a file: `[tag][crc32c, little endian][bytes]`.
 //!
 //! The checksum is over `tag | key | bytes`, because redb does not verify what it reads: a flipped
 //! bit in the key, the tag or the bytes shows, and so does a value found under another's key.
+//!
+//! The value of a message may lie in the journal, in this form too. Its row in the tables is a pointer then: the
+//! bytes are the value's offset and length, and the checksum is inverted.
 
 use bytes::Bytes;
 
 /// Bytes in front of a row's own: the tag and the checksum.
 pub(super) const HEADER_BYTES: usize = 5;
+/// Bytes of a pointer, with its header.
+const POINTER_BYTES: usize = HEADER_BYTES + 8 + 4;
+
+/// Where a value's stored form lies in the journal's file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Extent {
+    pub(super) offset: u64,
+    pub(super) len: u32,
+}
+
+/// A value that is known to be what was written under its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SoundValue<'a> {
+    /// Its tag and bytes.
+    Here(u8, &'a [u8]),
+    InJournal(Extent),
+}
 
 /// A row's value: which format it has, and its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,29 +50,40 @@ pub(super) fn encode_into(out: &mut [u8], key: &[u8], tag: u8, bytes: &[u8]) {
     body.copy_from_slice(bytes);
 }
 
-/// Whether the stored form is what was written under this key.
-pub(super) fn is_sound(key: &[u8], stored: &[u8]) -> bool {
-    let Some((header, bytes)) = stored.split_first_chunk::<HEADER_BYTES>() else { return false };
-    let [tag, crc @ ..] = *header;
-    u32::from_le_bytes(crc) == checksum(tag, key, bytes)
+/// The stored form of a pointer.
+pub(super) fn pointer(key: &[u8], Extent { offset, len }: Extent) -> [u8; POINTER_BYTES] {
+    let mut out = [0; POINTER_BYTES];
+    let (header, bytes) = out.split_at_mut(HEADER_BYTES);
+    bytes[..8].copy_from_slice(&offset.to_le_bytes());
+    bytes[8..].copy_from_slice(&len.to_le_bytes());
+    header[1..].copy_from_slice(&(!checksum(0, key, bytes)).to_le_bytes());
+    out
 }
 
-/// Like [`decode`], but the row has the number of its bytes instead of the bytes themselves.
-pub(super) fn decode_bare(key: &[u8], stored: &[u8]) -> Option<Row> {
-    let size = || ((stored.len() - HEADER_BYTES) as u64).to_le_bytes();
-    is_sound(key, stored).then(|| Row { tag: stored[0], bytes: Bytes::copy_from_slice(&size()) })
+/// The value of a stored form; `None` when it is not what was written under this key.
+pub(super) fn parse<'a>(key: &[u8], stored: &'a [u8]) -> Option<SoundValue<'a>> {
+    let ([tag, crc @ ..], bytes) = stored.split_first_chunk::<HEADER_BYTES>()?;
+    let (found, computed) = (u32::from_le_bytes(*crc), checksum(*tag, key, bytes));
+    if found == computed {
+        return Some(SoundValue::Here(*tag, bytes));
+    }
+    let (offset, len) = bytes.split_first_chunk().filter(|_| found == !computed)?;
+    let (offset, len) = (u64::from_le_bytes(*offset), u32::from_le_bytes(len.try_into().ok()?));
+    Some(SoundValue::InJournal(Extent { offset, len }))
 }
 
-/// The size in a row of [`decode_bare`].
-pub(super) fn bare_size(row: &Row) -> usize {
-    let size = row.bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-    usize::try_from(size).unwrap_or(usize::MAX)
+/// The pointer in a stored form, if it is a sound one. Longer values are not even looked at.
+pub(super) fn extent_in(key: &[u8], stored: &[u8]) -> Option<Extent> {
+    match parse(key, Some(stored).filter(|it| it.len() == POINTER_BYTES)?)? {
+        SoundValue::InJournal(extent) => Some(extent),
+        SoundValue::Here(..) => None,
+    }
 }
 
-/// The row of a stored form; `None` when it is not what was written under this key.
-pub(super) fn decode(key: &[u8], stored: &[u8]) -> Option<Row> {
-    let sound = is_sound(key, stored);
-    sound.then(|| Row { tag: stored[0], bytes: Bytes::copy_from_slice(&stored[HEADER_BYTES..]) })
+/// The row of a stored form that was read from the journal; `None` when it is not what was written under this key.
+pub(super) fn decode(key: &[u8], stored: Bytes) -> Option<Row> {
+    let SoundValue::Here(tag, _) = parse(key, &stored)? else { return None };
+    Some(Row { tag, bytes: stored.slice(HEADER_BYTES..) })
 }
 
 #[cfg(test)]
@@ -64,6 +95,24 @@ mod tests {
         let mut out = vec![0; HEADER_BYTES + bytes.len()];
         encode_into(&mut out, key, tag, bytes);
         out
+    }
+
+    fn decode(key: &[u8], stored: &[u8]) -> Option<Row> {
+        super::decode(key, Bytes::copy_from_slice(stored))
+    }
+
+    #[test]
+    fn a_pointer_is_no_value_and_no_flipped_bit_leaves_one() {
+        let extent = Extent { offset: 5 << 32, len: 1_200 };
+        let stored = pointer(b"key", extent);
+        assert_eq!((extent_in(b"key", &stored), decode(b"key", &stored)), (Some(extent), None));
+        assert_eq!(extent_in(b"key", &encode(b"key", 0, &stored[HEADER_BYTES..])), None);
+        assert_eq!(parse(b"kez", &stored), None);
+        for bit in 0..stored.len() * 8 {
+            let mut flipped = stored;
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(parse(b"key", &flipped), None, "bit {bit}");
+        }
     }
 
     #[test]

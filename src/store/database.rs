@@ -1,57 +1,39 @@
-//! The redb file: opening, reading, and one commit. Nothing outside the store knows redb.
+//! Reads: the memtable over the tables of redb. Nothing outside the store knows redb.
 //!
 //! redb does not verify what it reads and may panic on a damaged page. So a row is believed only
 //! when its own checksum holds, searches are checked (`search`), and a panic becomes an error.
 
-use super::codec::{self, HEADER_BYTES, Row};
-use super::disk::Backend;
-use super::journal::{Journal, Shelf};
-use super::mirror::{self, RowCopy};
-use super::schema::{
-    SCHEMA_KEY, SCHEMA_TAG, SCHEMA_VERSION, restart_unfinished_birth, settle_tables,
+use super::codec::{self, Extent, Row};
+use super::journal::Journal;
+use super::memtable::{Changes, Memtable, TableChanges};
+use super::mirror::RowCopy;
+use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch, is_below, is_from};
+use super::{OpenError, ReadError, ScannedRow, Table};
+use redb::{
+    Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
 };
-use super::search::{Decode, Snapshot, collect, expect_absence, rows_before};
-use super::{Corrupt, OpenError, ReadError, ScannedRow, Table};
-use crate::base::seams::BlockFile;
-use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
-use std::collections::BTreeMap;
-use std::io;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
-use tokio::time::Instant;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// What one commit does to the rows of each table: the new tag and bytes, or `None` to remove.
-pub(super) type Changes = BTreeMap<Table, BTreeMap<Vec<u8>, Option<(u8, Vec<u8>)>>>;
+/// More than the rows that one scan asks for.
+const DAMAGED_KEYS_MAX: usize = 4_096;
 
-/// The row of `Table::Node` that names the first record of the journal which the tables lack: eight bytes,
-/// little endian.
-const JOURNAL_KEY: &[u8] = b"journal";
-const JOURNAL_TAG: u8 = 1;
-/// The row of `Table::Node` that exists once a write was lost with a damaged record of the journal.
-pub(super) const LOST_KEY: &[u8] = b"lost-write";
+/// The rows of a scan, and the key behind which it has not looked.
+type CutScan<T> = (Vec<FoundRow<T>>, Option<Vec<u8>>);
 
-/// A row of a table as it is to be.
-pub(super) type RowChange = (Vec<u8>, Option<(u8, Vec<u8>)>);
-
-/// The row that says which record of the journal the tables lack first.
-pub(super) fn lacks_from(number: u64) -> RowChange {
-    (JOURNAL_KEY.to_vec(), Some((JOURNAL_TAG, number.to_le_bytes().to_vec())))
-}
-
-/// What a commit did.
-pub(super) struct Committed {
-    pub(super) took: Duration,
-    pub(super) removed_bytes: u64,
-    pub(super) added_bytes: u64,
-}
-
-/// The open database; `None` inside once closed.
+/// All rows of an open store.
 pub(super) struct Rows {
+    /// `None` once closed. A read holds this lock to its end, so that no segment is used again under it.
     database: RwLock<Option<Database>>,
-    /// A damaged row of metadata was read since the file was opened.
+    /// Taken after `database`, and never held while the disk is asked.
+    memtable: RwLock<Memtable>,
+    /// Keys of damaged rows that scans have reported, less than twice [`DAMAGED_KEYS_MAX`].
+    damaged: RwLock<BTreeSet<(Table, Vec<u8>)>>,
+    pub(super) journal: Journal,
+    /// A damaged row of metadata was read since the store was opened.
     pub(super) had_damaged_metadata: AtomicBool,
 }
 
@@ -59,115 +41,19 @@ pub(super) fn definition(table: Table) -> TableDefinition<'static, &'static [u8]
     TableDefinition::new(table.name())
 }
 
+fn shared<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+    lock.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn exclusive<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+    lock.write().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Rows {
-    /// Opens the file, or makes a new store of an empty one. What the journal has beyond the tables is in
-    /// them, durably, when it returns.
-    pub(super) fn open(
-        file: Arc<dyn BlockFile>,
-        cache_bytes: usize,
-    ) -> Result<(Self, Option<Journal>), OpenError> {
-        let shelf = Arc::new(Shelf::of(file)?);
-        restart_unfinished_birth(&shelf)?;
-        let open = || {
-            let mut builder = Database::builder();
-            builder.set_cache_size(cache_bytes);
-            let backend = Backend(shelf.clone());
-            let database = builder.create_with_backend(backend).map_err(open_error)?;
-            settle_tables(&database)?;
-            Ok(Self { database: RwLock::new(Some(database)), had_damaged_metadata: false.into() })
-        };
-        let rows = catch_unwind(AssertUnwindSafe(open))
-            .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))?;
-        rows.check_schema()?;
-        catch_unwind(AssertUnwindSafe(|| rows.mend_own_rows().map_err(open_error)))
-            .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))?;
-        let journal = rows.catch_up(&shelf)?;
-        Ok((rows, journal))
-    }
-
-    /// Writes a damaged copy of the node's own rows anew from the whole one. A damaged key would mislead later
-    /// writes, so the table is replaced. The old one is only renamed: removing it would free the pages that it
-    /// points to, and a damaged pointer may lead into another table.
-    fn mend_own_rows(&self) -> Result<(), redb::Error> {
-        let whole = |side| {
-            let all = (Bound::Unbounded, Bound::Unbounded);
-            let rows = self.scan_in(side, Table::Node, all, usize::MAX, codec::decode).ok()?;
-            let put = |(key, row): ScannedRow| {
-                row.ok().map(|Row { tag, bytes }| (key, Some((tag, bytes.to_vec()))))
-            };
-            rows.into_iter().map(put).collect::<Option<BTreeMap<_, _>>>()
-        };
-        let (damaged, rows) = match (whole(RowCopy::Table), whole(RowCopy::Mirror)) {
-            (None, Some(rows)) => (RowCopy::Table, rows),
-            (Some(rows), None) => (RowCopy::Mirror, rows),
-            _ => return Ok(()),
-        };
-        tracing::warn!(
-            "a row about this node is damaged on this disk, and is mended from its copy"
-        );
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
-        let transaction = begin_durable(database.as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
-        let aside = format!("damaged_{}", transaction.list_tables()?.count());
-        let aside = TableDefinition::<&[u8], &[u8]>::new(&aside);
-        transaction.rename_table(damaged.definition(Table::Node), aside)?;
-        put_rows(&transaction, &Changes::from([(Table::Node, rows)]))?;
-        Ok(transaction.commit()?)
-    }
-
-    /// A row of the store's own.
-    fn own_row(&self, key: &[u8]) -> Result<Option<Row>, OpenError> {
-        self.get(Table::Node, key).map_err(|error| match error {
-            ReadError::Disk(error) => OpenError::Disk(error),
-            other => OpenError::Damaged(other.to_string()),
-        })
-    }
-
-    /// Puts into the tables what they lack of the journal.
-    fn catch_up(&self, shelf: &Arc<Shelf>) -> Result<Option<Journal>, OpenError> {
-        let first = match self.own_row(JOURNAL_KEY)? {
-            Some(row) => row.bytes[..].try_into().map(u64::from_le_bytes).map_err(|_| {
-                OpenError::Damaged("the row about its journal is of no known form".to_owned())
-            })?,
-            None => 1,
-        };
-        let found = Journal::open(shelf, first).map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => OpenError::Damaged(error.to_string()),
-            _ => OpenError::Disk(error),
-        })?;
-        let Some((journal, lacking)) = found else { return Ok(None) };
-        if !lacking.changes.is_empty() {
-            let records = lacking.changes.len();
-            tracing::info!(records, "the store takes up what is in its journal");
-            let mut all = Changes::new();
-            for (table, rows) in lacking.changes.into_iter().flatten() {
-                all.entry(table).or_default().extend(rows);
-            }
-            let own = all.entry(Table::Node).or_default();
-            own.extend([lacks_from(journal.next())]);
-            if lacking.is_some_lost {
-                tracing::error!("a write in the journal is damaged: nobody knows what it changed");
-                own.insert(LOST_KEY.to_vec(), Some((JOURNAL_TAG, Vec::new())));
-            }
-            self.commit(&all).map_err(open_error)?;
-        }
-        Ok(Some(journal))
-    }
-
-    fn check_schema(&self) -> Result<(), OpenError> {
-        let row = self.own_row(SCHEMA_KEY)?;
-        let row = row.ok_or_else(|| OpenError::NotAStore("it names no schema".to_owned()))?;
-        let found = match <[u8; 4]>::try_from(&row.bytes[..]) {
-            Ok(version) if row.tag == SCHEMA_TAG => u32::from_le_bytes(version),
-            _ => return Err(OpenError::NotAStore("its schema row is of no known form".to_owned())),
-        };
-        match found {
-            SCHEMA_VERSION => Ok(()),
-            0 => Err(OpenError::Damaged("schema 0 never existed".to_owned())),
-            older if older < SCHEMA_VERSION => {
-                Err(OpenError::NotAStore(format!("schema {older} was never released")))
-            }
-            _ => Err(OpenError::NewerSchema { found, known: SCHEMA_VERSION }),
-        }
+    pub(super) fn new(database: Database, journal: Journal, had_damaged_metadata: bool) -> Self {
+        let (database, memtable) = (RwLock::new(Some(database)), RwLock::default());
+        let (damaged, had_damaged_metadata) = (RwLock::default(), had_damaged_metadata.into());
+        Self { database, memtable, damaged, journal, had_damaged_metadata }
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
@@ -180,26 +66,29 @@ impl Rows {
     }
 
     fn get_in(&self, side: RowCopy, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
-        self.read(side, table, |rows| {
-            let Some(stored) = rows.get(key).map_err(|e| read_error(table, e))? else {
-                return expect_absence(table, rows, key).map(|()| None);
-            };
-            match codec::decode(key, stored.value()) {
-                Some(row) => Ok(Some(side.row(row))),
-                None => Err(Corrupt { table, key: key.to_vec() }.into()),
+        let recent = |memtable: &Memtable| memtable.get(table, key).cloned();
+        self.read(table, recent, |transaction, recent| match recent {
+            Some(None) => Ok(None),
+            Some(Some(value)) => {
+                Ok(Some(search::load(&self.journal, (table, key), value.as_sound())??))
+            }
+            None => {
+                let (rows, journal) = (&snapshot(transaction, side, table)?, &self.journal);
+                let is_replaced = &|near: &[u8]| near != key && self.is_replaced(table, near);
+                let row = TableSearch { table, rows, journal, is_replaced }.get(key)?;
+                Ok(row.map(|row| side.row(row)))
             }
         })
     }
 
+    /// Sound rows and damaged ones, as `Store::scan` describes them.
     pub(super) fn scan(
         &self,
         table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
+        range: KeyRange,
         limit: usize,
-        decode: Decode,
     ) -> Result<Vec<ScannedRow>, ReadError> {
-        let scan = |side| self.scan_in(side, table, (from, to), limit, decode);
+        let scan = |side: RowCopy| self.scan_in((side, table), range, limit, |row| side.row(row));
         let is_whole = |rows: &Result<Vec<ScannedRow>, ReadError>| {
             rows.as_ref().is_ok_and(|rows| rows.iter().all(|(_, row)| row.is_ok()))
         };
@@ -210,100 +99,150 @@ impl Rows {
         Some(scan(RowCopy::Mirror)).filter(is_whole).unwrap_or(found)
     }
 
-    fn scan_in(
+    /// `as_put` turns a row of this copy of the table into the row that was put.
+    pub(super) fn scan_in<T: RowView>(
         &self,
-        side: RowCopy,
-        table: Table,
-        range: (Bound<&[u8]>, Bound<&[u8]>),
+        (side, table): (RowCopy, Table),
+        (from, to): KeyRange,
         limit: usize,
-        decode: Decode,
-    ) -> Result<Vec<ScannedRow>, ReadError> {
-        self.read(side, table, |rows| {
-            let mut found = rows_before(table, rows, range, decode)?;
-            collect(table, rows, range, limit, decode, &mut found)?;
-            if found.iter().any(|(_, row)| row.is_err()) {
-                self.note_damage(table);
+        as_put: impl Fn(T) -> T,
+    ) -> Result<Vec<FoundRow<T>>, ReadError> {
+        let (mut found, mut cut_at) = self.scan_once((side, table), (from, to), limit, &as_put)?;
+        let mut sound = found.iter().filter(|(_, row)| row.is_ok()).count();
+        // Recent rows turned out to be damaged, and a short result would say that the range ends here.
+        while let Some(last) = cut_at.filter(|_| sound < limit) {
+            let rest = (Bound::Excluded(&last[..]), to);
+            let (more, next) = self.scan_once((side, table), rest, limit - sound, &as_put)?;
+            sound += more.iter().filter(|(_, row)| row.is_ok()).count();
+            found.extend(more);
+            cut_at = next;
+        }
+        if sound < found.len() {
+            self.note_damage(table);
+            let mut damaged = exclusive(&self.damaged);
+            if damaged.len() >= DAMAGED_KEYS_MAX {
+                damaged.clear();
             }
-            Ok(found.into_iter().map(|(key, row)| (key, row.map(|row| side.row(row)))).collect())
+            let keys = found.iter().filter(|(_, row)| row.is_err()).take(DAMAGED_KEYS_MAX);
+            damaged.extend(keys.map(|(key, _)| (table, key.clone())));
+        }
+        Ok(found)
+    }
+
+    /// Scans as far as `limit` rows of the memtable reach; also returns the key at which that cut the range short.
+    fn scan_once<T: RowView>(
+        &self,
+        (side, table): (RowCopy, Table),
+        (from, to): KeyRange,
+        limit: usize,
+        as_put: &impl Fn(T) -> T,
+    ) -> Result<CutScan<T>, ReadError> {
+        let recent = |memtable: &Memtable| memtable.range(table, (from, to), limit);
+        self.read(table, recent, |transaction, recent: TableChanges| {
+            // Behind the last of `limit` recent rows there may be changes that were not copied.
+            let is_cut = recent.values().flatten().count() == limit;
+            let last = recent.keys().next_back().filter(|_| is_cut).cloned();
+            let to = last.as_deref().map_or(to, Bound::Included);
+            let is_replaced = &|key: &[u8]| match is_from(from, key) && is_below(to, key) {
+                true => recent.contains_key(key),
+                false => self.is_replaced(table, key),
+            };
+            let (rows, journal) = (&snapshot(transaction, side, table)?, &self.journal);
+            let scanned =
+                TableSearch { table, rows, journal, is_replaced }.scan((from, to), limit)?;
+            let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(as_put))).collect();
+            Ok((search::merge(journal, table, (scanned, recent), limit)?, last))
         })
     }
 
-    /// Makes all changes durable, or none, and with them all that was applied before. After an error it is
-    /// unknown which of the two happened [R7].
-    pub(super) fn commit(&self, changes: &Changes) -> Result<Committed, redb::Error> {
-        // While a read of the state before is open, redb does not look for pages to free right behind the
-        // commit, which takes a tenth of its time: the next one frees them.
-        let (_before, transaction) = {
-            let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
-            let database = database.as_ref().ok_or(redb::Error::DatabaseClosed)?;
-            (database.begin_read()?, begin_durable(database)?)
+    fn is_replaced(&self, table: Table, key: &[u8]) -> bool {
+        shared(&self.memtable).get(table, key).is_some()
+    }
+
+    /// Whether changes remove a row that a scan has found damaged. If its key is the damaged part, the tables may not
+    /// find it before its neighbours are gone. The memtable must not hide it then: the next scan has to report it again.
+    pub(super) fn removes_damaged(&self, changes: &Changes) -> bool {
+        let is_removed = |(table, key): &(Table, Vec<u8>)| {
+            changes.get(table).and_then(|rows| rows.get(key)).is_some_and(Option::is_none)
         };
-        let (removed_bytes, added_bytes) = put_rows(&transaction, changes)?;
-        let began = Instant::now();
-        transaction.commit()?;
-        Ok(Committed { took: began.elapsed(), removed_bytes, added_bytes })
+        exclusive(&self.damaged).extract_if(.., is_removed).count() > 0
     }
 
-    /// Puts changes that are durable in the journal into the tables, in memory. Reads wait meanwhile, so
-    /// all that begin after `tell` was called find the changes.
-    pub(super) fn apply(
+    /// Those of some messages whose rows in the tables point to these extents. A damaged row points nowhere.
+    pub(super) fn pointing_to(
         &self,
-        changes: &Changes,
-        tell: impl FnOnce(),
-    ) -> Result<Committed, redb::Error> {
-        let database = self.database.write().unwrap_or_else(PoisonError::into_inner);
-        tell();
-        let began = Instant::now();
-        let mut transaction =
-            database.as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_write()?;
-        transaction.set_durability(Durability::None)?;
-        let (removed_bytes, added_bytes) = put_rows(&transaction, changes)?;
-        transaction.commit()?;
-        Ok(Committed { took: began.elapsed(), removed_bytes, added_bytes })
+        mut messages: Vec<(Vec<u8>, Extent)>,
+    ) -> Vec<(Vec<u8>, Extent)> {
+        let table = Table::Messages;
+        let sift = |transaction: &ReadTransaction, ()| {
+            let rows = snapshot(transaction, RowCopy::Table, table)?;
+            messages.retain(|(key, extent)| {
+                let stored = rows.get(&key[..]).ok().flatten();
+                stored.and_then(|stored| codec::extent_in(key, stored.value())) == Some(*extent)
+            });
+            Ok(messages)
+        };
+        self.read(table, |_| (), sift).unwrap_or_default()
     }
 
-    /// Moves everything to the front of the file and cuts off the rest. Takes long, and blocks all reads
+    /// Makes a commit visible that is durable in the journal; returns how many rows its segment has changed by now.
+    pub(super) fn insert(&self, changes: Changes) -> usize {
+        exclusive(&self.memtable).insert(changes)
+    }
+
+    /// Ends the active segment; returns its changes, for a checkpoint.
+    pub(super) fn freeze(&self) -> Arc<Changes> {
+        exclusive(&self.memtable).freeze()
+    }
+
+    /// Runs `work` in a transaction and makes it durable, or nothing of it. After an error it is unknown which of the
+    /// two happened [R7]. When it returns, the frozen changes are gone, and so is every read that began before.
+    pub(super) fn commit(
+        &self,
+        work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<(), redb::Error> {
+        let transaction =
+            begin_durable(shared(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
+        work(&transaction)?;
+        transaction.commit()?;
+        let _no_reads = exclusive(&self.database);
+        exclusive(&self.memtable).release();
+        Ok(())
+    }
+
+    /// Moves everything to the front of the tables' file and cuts off the rest. Takes long, and blocks all reads
     /// and writes.
     pub(super) fn compact(&self) -> Result<(), String> {
-        let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        let mut database = exclusive(&self.database);
         let Some(database) = database.as_mut() else { return Ok(()) };
-        let all = || -> Result<(), redb::CompactionError> {
+        without_panic(|| -> Result<(), redb::CompactionError> {
             while database.compact()? {}
             Ok(())
-        };
-        match catch_unwind(AssertUnwindSafe(all)) {
-            Ok(result) => result.map_err(|error| error.to_string()),
-            Err(panic) => Err(panic_text(&*panic)),
-        }
+        })
     }
 
     /// Writes what makes the next opening quick, and lets go of the file; reads end. After a failed
     /// write redb leaves the file as it is [R7].
     pub(super) fn close(&self) -> Result<(), String> {
-        let database = self.database.write().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(database) = database else { return Ok(()) };
-        match catch_unwind(AssertUnwindSafe(|| database.close())) {
-            Ok(result) => result.map_err(|error| error.to_string()),
-            Err(panic) => Err(panic_text(&*panic)),
-        }
+        let database = exclusive(&self.database).take();
+        database.map_or(Ok(()), |database| without_panic(|| database.close()))
     }
 
-    /// Runs `work` on a snapshot of the table; a panic in it is damage.
-    fn read<T>(
+    /// Runs `work` on the tables and on what `recent` takes from the memtable, both as of one moment. A panic in it
+    /// is damage.
+    fn read<R, T>(
         &self,
-        side: RowCopy,
         table: Table,
-        work: impl FnOnce(&Snapshot) -> Result<T, ReadError>,
+        recent: impl FnOnce(&Memtable) -> R,
+        work: impl FnOnce(&ReadTransaction, R) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         let guarded = || {
-            let transaction = {
-                let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
-                database.as_ref().ok_or(ReadError::Closed)?.begin_read()
-            };
-            let transaction = transaction.map_err(|e| read_error(table, e))?;
-            let rows =
-                transaction.open_table(side.definition(table)).map_err(|e| read_error(table, e))?;
-            work(&rows)
+            let database = shared(&self.database);
+            let memtable = shared(&self.memtable);
+            let transaction = database.as_ref().ok_or(ReadError::Closed)?.begin_read();
+            let recent = recent(&memtable);
+            drop(memtable);
+            work(&transaction.map_err(|e| read_error(table, e))?, recent)
         };
         let read = catch_unwind(AssertUnwindSafe(guarded))
             .unwrap_or_else(|panic| Err(ReadError::Damaged { table, why: panic_text(&*panic) }));
@@ -330,6 +269,14 @@ impl Drop for Rows {
     }
 }
 
+fn snapshot(
+    transaction: &ReadTransaction,
+    side: RowCopy,
+    table: Table,
+) -> Result<Snapshot, ReadError> {
+    transaction.open_table(side.definition(table)).map_err(|e| read_error(table, e))
+}
+
 /// Begins a transaction that is durable once it is committed.
 ///
 /// It is committed in two phases, and stores which pages are in use. Otherwise redb verifies the whole file
@@ -339,33 +286,6 @@ pub(super) fn begin_durable(database: &Database) -> Result<WriteTransaction, red
     transaction.set_durability(Durability::Immediate)?;
     transaction.set_quick_repair(true);
     Ok(transaction)
-}
-
-/// Puts changes into the tables; the bytes of messages that it removed and added.
-pub(super) fn put_rows(
-    transaction: &WriteTransaction,
-    changes: &Changes,
-) -> Result<(u64, u64), redb::Error> {
-    let (mut removed_bytes, mut added_bytes) = (0, 0);
-    for (table, rows) in changes {
-        let mut open = transaction.open_table(definition(*table))?;
-        for (key, row) in rows {
-            let Some((tag, bytes)) = row else {
-                let old = open.remove(key.as_slice())?;
-                if *table == Table::Messages {
-                    removed_bytes += old.map_or(0, |old| old.value().len() as u64);
-                }
-                continue;
-            };
-            if *table == Table::Messages {
-                added_bytes += (HEADER_BYTES + bytes.len()) as u64;
-            }
-            let mut stored = open.insert_reserve(key.as_slice(), HEADER_BYTES + bytes.len())?;
-            codec::encode_into(stored.as_mut(), key, *tag, bytes);
-        }
-    }
-    mirror::put_rows(transaction, changes)?;
-    Ok((removed_bytes, added_bytes))
 }
 
 pub(super) fn read_error(table: Table, error: impl Into<redb::Error>) -> ReadError {
@@ -383,6 +303,16 @@ pub(super) fn open_error(error: impl Into<redb::Error>) -> OpenError {
         }
         redb::Error::Io(error) => OpenError::Disk(error),
         other => OpenError::Damaged(other.to_string()),
+    }
+}
+
+/// Runs work that may panic on a damaged page; its error or the panic comes back in words.
+pub(super) fn without_panic<T, E: ToString>(
+    work: impl FnOnce() -> Result<T, E>,
+) -> Result<T, String> {
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(panic) => Err(panic_text(&*panic)),
     }
 }
 

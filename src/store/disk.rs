@@ -1,20 +1,27 @@
-//! The file under the store: a real one, and what redb sees of any.
+//! The files under the store: the real ones, and what the store sees of any.
 
-use super::journal::Shelf;
-use crate::base::seams::BlockFile;
-use std::fs::{File, OpenOptions, TryLockError};
+use crate::base::seams::{BlockFile, Disk};
+use rustix::fs::FallocateFlags;
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::ops::Bound;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use thiserror::Error;
 
-/// A real file, locked against other processes for as long as this lives.
+/// A store's folder on a real disk, locked against other processes for as long as its files are in use.
 ///
-/// The lock is advisory (`flock`): it keeps a second node off the file, not a copying tool.
+/// The lock is advisory (`flock`): it keeps a second node off the files, not a copying tool.
 #[derive(Debug)]
 pub struct FileDisk {
+    tables: Arc<SystemFile>,
+    journal: Arc<SystemFile>,
+}
+
+#[derive(Debug)]
+struct SystemFile {
     file: File,
 }
 
@@ -38,25 +45,58 @@ pub enum LockedOrIo {
 }
 
 impl FileDisk {
-    /// Opens the file, makes it when there is none (readable by its owner only), and locks it.
+    /// The names of the files in a store's folder: the tables, and the journal.
+    pub const FILES: [&str; 2] = ["tables.redb", "journal"];
+
+    /// Opens the files in a folder, makes what is missing (readable by its owner only), and locks them.
     ///
     /// # Errors
     /// When another process holds the lock, or as the operating system says.
-    pub fn open(path: impl AsRef<Path>) -> Result<Self, LockedOrIo> {
-        let path = path.as_ref();
+    pub fn open(folder: impl AsRef<Path>) -> Result<Self, LockedOrIo> {
+        let path = folder.as_ref();
         let failed = |source| LockedOrIo::Io { path: path.to_owned(), source };
+        match DirBuilder::new().mode(0o700).create(path) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                return Err(failed(error));
+            }
+            _ => {}
+        }
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(path).map_err(failed)?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(LockedOrIo::Locked { path: path.to_owned() });
+        let [tables, journal] = Self::FILES.map(|name| {
+            let file = options.open(path.join(name)).map_err(failed)?;
+            match file.try_lock() {
+                Ok(()) => Ok(Arc::new(SystemFile { file })),
+                Err(TryLockError::WouldBlock) => Err(LockedOrIo::Locked { path: path.to_owned() }),
+                Err(TryLockError::Error(source)) => Err(failed(source)),
             }
-            Err(TryLockError::Error(source)) => return Err(failed(source)),
-        }
+        });
+        let disk = Self { tables: tables?, journal: journal? };
+        sync_directory_of(&path.join(Self::FILES[0])).map_err(failed)?;
         sync_directory_of(path).map_err(failed)?;
-        Ok(Self { file })
+        Ok(disk)
+    }
+
+    /// Bytes that the store in a folder takes of its disk. Its files may be longer: they have holes.
+    ///
+    /// # Errors
+    /// As the operating system says; also when a file is missing.
+    pub fn taken_bytes(folder: &Path) -> io::Result<u64> {
+        const BLOCK_BYTES: u64 = 512;
+        Self::FILES
+            .iter()
+            .map(|name| Ok(folder.join(name).metadata()?.blocks() * BLOCK_BYTES))
+            .sum()
+    }
+}
+
+impl Disk for FileDisk {
+    fn tables(&self) -> Arc<dyn BlockFile> {
+        self.tables.clone()
+    }
+
+    fn journal(&self) -> Arc<dyn BlockFile> {
+        self.journal.clone()
     }
 }
 
@@ -70,7 +110,7 @@ fn sync_directory_of(path: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-impl BlockFile for FileDisk {
+impl BlockFile for SystemFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -87,6 +127,11 @@ impl BlockFile for FileDisk {
         self.file.set_len(len)
     }
 
+    fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(rustix::fs::fallocate(&self.file, hole, offset, len)?)
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
@@ -97,9 +142,64 @@ impl BlockFile for FileDisk {
     }
 }
 
-/// What redb sees of the file: the tables.
+/// One of a store's two files. After an error in either, nothing is written to any [R7]: the tables must not point
+/// to what the journal may have lost, nor may the journal overwrite what the tables may still need.
+#[derive(Clone, Debug)]
+pub(super) struct GuardedFile {
+    file: Arc<dyn BlockFile>,
+    has_failed: Arc<AtomicBool>,
+}
+
+impl GuardedFile {
+    /// The files of the tables and of the journal.
+    pub(super) fn both(disk: &dyn Disk) -> [Self; 2] {
+        let has_failed = Arc::<AtomicBool>::default();
+        [disk.tables(), disk.journal()].map(|file| Self { file, has_failed: has_failed.clone() })
+    }
+
+    /// Ends all writing.
+    pub(super) fn fail(&self) {
+        self.has_failed.store(true, Ordering::Release);
+    }
+
+    pub(super) fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    pub(super) fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file.read(offset, out)
+    }
+
+    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.change(|file| file.write(offset, bytes))
+    }
+
+    pub(super) fn set_len(&self, len: u64) -> io::Result<()> {
+        self.change(|file| file.set_len(len))
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.change(|file| file.sync())
+    }
+
+    /// A range that cannot be discarded keeps its blocks, for the next write there.
+    pub(super) fn discard(&self, offset: u64, len: u64) {
+        if let Err(error) = self.file.discard(offset, len) {
+            tracing::debug!(%error, "the disk does not take back a part of the journal");
+        }
+    }
+
+    fn change(&self, work: impl FnOnce(&dyn BlockFile) -> io::Result<()>) -> io::Result<()> {
+        if self.has_failed.load(Ordering::Acquire) {
+            return Err(io::Error::other("the disk has failed before"));
+        }
+        work(&*self.file).inspect_err(|_| self.fail())
+    }
+}
+
+/// What redb sees of the file of the tables.
 #[derive(Debug)]
-pub(super) struct Backend(pub(super) Arc<Shelf>);
+pub(super) struct Backend(pub(super) GuardedFile);
 
 impl redb::StorageBackend for Backend {
     fn len(&self) -> io::Result<u64> {
@@ -136,7 +236,7 @@ mod tests {
     #[test]
     fn reads_what_it_wrote_and_nothing_past_the_end() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = FileDisk::open(directory.path().join("store")).unwrap();
+        let disk = FileDisk::open(directory.path().join("store")).unwrap().journal();
         assert!(disk.is_empty().unwrap());
         disk.set_len(8).unwrap();
         disk.write(6, b"abcd").unwrap();
@@ -145,8 +245,18 @@ mod tests {
         disk.read(0, &mut out).unwrap();
         assert_eq!(&out, b"\0\0\0\0\0\0abcd");
         assert_eq!(disk.len().unwrap(), 10);
-        assert!(disk.read(1, &mut out).is_err());
+        assert_eq!(disk.read(1, &mut out).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         assert!(disk.free_bytes().unwrap() > 0);
+    }
+
+    #[test]
+    fn a_discarded_range_takes_no_blocks() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = FileDisk::open(folder.path()).unwrap().journal();
+        file.write(0, &vec![7; 4 << 20]).and_then(|()| file.sync()).unwrap();
+        file.discard(0, 3 << 20).and_then(|()| file.sync()).unwrap();
+        assert_eq!(file.len().unwrap(), 4 << 20);
+        assert!(FileDisk::taken_bytes(folder.path()).unwrap() < 2 << 20);
     }
 
     #[test]

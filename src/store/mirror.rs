@@ -6,7 +6,8 @@
 
 use super::Table;
 use super::codec::{self, HEADER_BYTES, Row};
-use super::database::{Changes, definition};
+use super::database::definition;
+use super::memtable::{RowValue, TableChanges};
 use redb::{TableDefinition, WriteTransaction};
 
 /// The mirror's table.
@@ -46,20 +47,20 @@ impl RowCopy {
     }
 }
 
-/// Puts the changes of the node's own rows into the mirror.
+/// Puts changes of the node's own rows into both copies.
 pub(super) fn put_rows(
     transaction: &WriteTransaction,
-    changes: &Changes,
+    rows: &TableChanges,
 ) -> Result<(), redb::Error> {
-    let Some(rows) = changes.get(&Table::Node) else { return Ok(()) };
-    let mut mirror = transaction.open_table(MIRROR)?;
-    for (key, row) in rows {
-        match row {
-            Some((tag, bytes)) => {
-                let mut stored = mirror.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
-                codec::encode_into(stored.as_mut(), key, RowCopy::Mirror.tag(*tag), bytes);
-            }
-            None => drop(mirror.remove(&key[..])?),
+    for copy in [RowCopy::Table, RowCopy::Mirror] {
+        let mut open = transaction.open_table(copy.definition(Table::Node))?;
+        for (key, row) in rows {
+            let Some(RowValue::Here(tag, bytes)) = row else {
+                open.remove(&key[..])?;
+                continue;
+            };
+            let mut stored = open.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
+            codec::encode_into(stored.as_mut(), key, copy.tag(*tag), bytes);
         }
     }
     Ok(())

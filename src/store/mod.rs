@@ -1,21 +1,27 @@
-//! Layer 4: the one file in which a node keeps everything.
+//! Layer 4: the store, in which a node keeps everything.
 //!
 //! Knows: rows by table and key, batches that become durable together and in the order in which
 //! they were submitted, checksums, free space. Must not know: what a row means.
 //! Way in: [`Store::admit`] then [`Store::submit`] to write, [`Store::get`] and [`Store::scan`] to
-//! read. Way out: `base::seams::BlockFile` (the disk) and `Spawn` (the writer's thread). No other
-//! module names redb.
+//! read. Way out: `base::seams::Disk` and `Spawn` (two threads). No other module names redb.
+//!
+//! A commit is one record in the `journal`. Its rows wait in the `memtable` until a `checkpoint` puts them into the
+//! tables, many at once and in the background. Payloads stay in the journal.
 //!
 //! What it promises: a resolved [`Ticket`] means its rows are durable, with all that was submitted before;
 //! a submission is stored whole or not at all; a value that is not what was put is never returned. What it
 //! does not: a page that is whole but old (a disk that lost a write it had acknowledged) is not noticed;
 //! after an error it is unknown whether the last batch is stored.
 
+mod checkpoint;
 mod codec;
 mod database;
 mod disk;
 mod journal;
+mod memtable;
 mod mirror;
+mod opening;
+mod record;
 mod schema;
 mod search;
 mod space;
@@ -25,9 +31,11 @@ pub use codec::Row;
 pub use disk::{FileDisk, LockedOrIo};
 pub use space::{Admission, NoRoom, WriteClass};
 
-use crate::base::seams::{BlockFile, Spawn};
+use crate::base::seams::{Disk, Spawn};
+use crate::config::StoreSettings;
+use checkpoint::Checkpointer;
 use database::Rows;
-use journal::Journal;
+use mirror::RowCopy;
 use space::Space;
 use std::future::Future;
 use std::io;
@@ -38,12 +46,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
-use writer::{StoreState, Submission, Writer, WriterCommand, WriterMetrics};
+use writer::{StoreState, Submission, Writer, WriterCommand};
 
 /// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
-    /// The node's own facts and the layout, each stored twice. The key `schema_version` is the store's.
+    /// The node's own facts and the layout, each stored twice. `schema` names the keys that are the store's.
     Node,
     /// Metadata records.
     Records,
@@ -142,7 +150,7 @@ impl RowOp {
 /// The write after which the store counts as complete again: [`OpenStore::has_lost`] is false.
 #[must_use]
 pub fn complete() -> RowOp {
-    RowOp::Delete { table: Table::Node, key: database::LOST_KEY.to_vec() }
+    RowOp::Delete { table: Table::Node, key: schema::LOST_KEY.to_vec() }
 }
 
 /// Makes the row that every commit carries, from the commit's number.
@@ -202,8 +210,11 @@ pub enum OpenError {
         known: u32,
     },
     /// It is no store.
-    #[error("the file is no store of Tertulia ({0}); set the data directory to the right one")]
+    #[error("this is no store of Tertulia ({0}); set the data directory to the right one")]
     NotAStore(String),
+    /// Its two files do not belong together.
+    #[error("the store is incomplete: {0}; put its whole folder back, or move that away")]
+    Incomplete(&'static str),
     /// It is a store whose insides are broken.
     #[error(
         "the store is damaged ({0}); restore a copy, or move it away and start with an empty one"
@@ -228,10 +239,9 @@ pub type ScannedKey = (Vec<u8>, Option<usize>);
 /// A store that is open and not yet written to: what its caller needs to go on is read from it
 /// first (among it the stamp row, which carries the last commit's number).
 pub struct OpenStore {
-    file: Arc<dyn BlockFile>,
+    disk: Arc<dyn Disk>,
     rows: Rows,
-    /// `None` in a file that is older than the journal.
-    journal: Option<Journal>,
+    checkpointer: Checkpointer,
 }
 
 impl OpenStore {
@@ -254,7 +264,7 @@ impl OpenStore {
         to: Bound<&[u8]>,
         limit: usize,
     ) -> Result<Vec<ScannedRow>, ReadError> {
-        self.rows.scan(table, from, to, limit, codec::decode)
+        self.rows.scan(table, (from, to), limit)
     }
 
     /// Whether something was lost that the store had called durable, since it was last [`complete`].
@@ -262,32 +272,21 @@ impl OpenStore {
     /// # Errors
     /// As [`Store::get`].
     pub fn has_lost(&self) -> Result<bool, ReadError> {
-        Ok(self.get(Table::Node, database::LOST_KEY)?.is_some())
+        Ok(self.get(Table::Node, schema::LOST_KEY)?.is_some())
     }
 
     /// Begins to write: the next commit is `last_commit + 1`.
     #[must_use]
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
-        let (messages, queue) = mpsc::unbounded_channel();
-        let (ended_sender, ended) = watch::channel(());
         let shared = Arc::new(StoreState {
             rows: self.rows,
-            space: Arc::new(Space::new(self.file, options.reserve_bytes)),
+            space: Arc::new(Space::new(self.disk.journal(), options.reserve_bytes)),
             last_commit: AtomicU64::new(last_commit),
             last_word: AtomicU64::new(last_commit),
             failed: watch::Sender::new(false),
         });
-        let writer = Writer {
-            shared: shared.clone(),
-            queue,
-            stamp: options.stamp,
-            journal: self.journal,
-            held: None,
-            is_crowded: false,
-            meters: WriterMetrics::new(),
-            _ended: ended_sender,
-        };
-        spawn.dedicated("store-writer", Box::pin(writer.run()));
+        let (messages, ended) =
+            Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
         Store { shared, messages, ended }
     }
 }
@@ -302,22 +301,24 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the file, or makes a new store of an empty one. After an unclean end it takes up
-    /// the journal; it reads the whole file only if a compaction was interrupted. Blocks on the disk.
+    /// Opens the files, or makes a new store of empty ones. After an unclean end it takes up two segments of
+    /// the journal; it reads all tables only if a compaction was interrupted. Blocks on the disk.
     ///
     /// # Errors
     /// See [`OpenError`].
-    pub fn open(file: Arc<dyn BlockFile>, cache_bytes: usize) -> Result<OpenStore, OpenError> {
-        let (rows, journal) = Rows::open(file.clone(), cache_bytes)?;
-        Ok(OpenStore { file, rows, journal })
+    pub fn open(disk: Arc<dyn Disk>, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
+        let (rows, checkpointer) = opening::open(&*disk, settings)?;
+        Ok(OpenStore { disk, rows, checkpointer })
     }
 
-    /// Makes the file of a store that is not in use as short as it can be. Blocks for long.
+    /// Gives the disk all room back that a store which is not in use can spare. Blocks for long.
     ///
     /// # Errors
     /// See [`OpenError`].
-    pub fn compact(file: Arc<dyn BlockFile>, cache_bytes: usize) -> Result<(), OpenError> {
-        let (rows, _) = Rows::open(file, cache_bytes)?;
+    pub fn compact(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
+        let (rows, checkpointer) = opening::open(disk, settings)?;
+        // Also the open segments: the tables lack nothing of them.
+        rows.journal.trim(checkpointer.closed())?;
         rows.compact().and_then(|()| rows.close()).map_err(OpenError::Damaged)
     }
 
@@ -389,7 +390,7 @@ impl Store {
         to: Bound<&[u8]>,
         limit: usize,
     ) -> Result<Vec<ScannedRow>, ReadError> {
-        self.shared.rows.scan(table, from, to, limit, codec::decode)
+        self.shared.rows.scan(table, (from, to), limit)
     }
 
     /// Like [`Store::scan`], but with the size of each sound row instead of its bytes. Costs no memory for
@@ -404,11 +405,8 @@ impl Store {
         to: Bound<&[u8]>,
         limit: usize,
     ) -> Result<Vec<ScannedKey>, ReadError> {
-        let rows = self.shared.rows.scan(table, from, to, limit, codec::decode_bare)?;
-        Ok(rows
-            .into_iter()
-            .map(|(key, row)| (key, row.ok().as_ref().map(codec::bare_size)))
-            .collect())
+        let rows = self.shared.rows.scan_in((RowCopy::Table, table), (from, to), limit, |it| it)?;
+        Ok(rows.into_iter().map(|(key, size)| (key, size.ok())).collect())
     }
 
     /// The number of the last durable commit.
@@ -452,18 +450,23 @@ impl Future for Ticket {
     }
 }
 
-/// A running store for tests of other modules, in a real file that goes with the last handle.
+/// Settings for tests: segments so small that a few rows reach the tables.
 #[cfg(test)]
-pub(crate) fn scratch() -> Store {
-    let named = tempfile::NamedTempFile::new().expect("a temporary file");
-    scratch_at(named.path())
+pub(crate) fn small() -> StoreSettings {
+    StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 }
 }
 
-/// A running store for tests, in a file that is empty or has a closed store.
+/// A running store for tests of other modules, in real files that go with the last handle.
+#[cfg(test)]
+pub(crate) fn scratch() -> Store {
+    scratch_at(tempfile::tempdir().expect("a temporary folder").path())
+}
+
+/// A running store for tests, in a folder that is empty or has a closed store.
 #[cfg(test)]
 pub(crate) fn scratch_at(path: &std::path::Path) -> Store {
     let disk = FileDisk::open(path).expect("nobody else has it");
-    let open = Store::open(Arc::new(disk), 1 << 20).expect("an empty file becomes a store");
+    let open = Store::open(Arc::new(disk), &small()).expect("an empty folder becomes a store");
     let stamp =
         || RowOp::Put { table: Table::Node, key: b"stamp".to_vec(), tag: 1, bytes: vec![0] };
     let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(move |_| stamp()) };

@@ -1,16 +1,78 @@
-//! How a store is made, and whether a file is one.
+//! How a store is made, whether two files are one, and the rows that the store keeps about itself.
 
-use super::database::{Changes, begin_durable, definition, open_error, put_rows};
-use super::journal::Shelf;
-use super::{OpenError, Table};
+use super::database::{begin_durable, definition, open_error};
+use super::disk::GuardedFile;
+use super::journal::{Journal, JournalPosition, SegmentNumber};
+use super::memtable::{RowValue, TableChanges};
+use super::record::PAGE;
+use super::{OpenError, Table, mirror};
+use crate::base::encode::encode;
+use crate::base::rng::{Rng, SystemRng};
 use redb::{Database, ReadableDatabase, TableHandle};
+use std::collections::BTreeMap;
 
-/// The row of `Table::Node` that names the schema.
+/// The row of `Table::Node` that names the schema: four bytes, little endian.
 pub(super) const SCHEMA_KEY: &[u8] = b"schema_version";
-/// The tag of that row: four bytes, little endian.
-pub(super) const SCHEMA_TAG: u8 = 1;
 /// The schema this program reads and writes.
-pub(super) const SCHEMA_VERSION: u32 = 5;
+const SCHEMA_VERSION: u32 = 6;
+/// The row that has the [`JournalPosition`].
+const JOURNAL_KEY: &[u8] = b"journal";
+/// With a closed segment's number behind it, the row that says how many of its bytes are in use.
+const SEGMENT_KEY: &[u8] = b"segment/";
+/// The row that exists once a write was lost with a damaged record of the journal.
+pub(super) const LOST_KEY: &[u8] = b"lost-write";
+/// The tag of all these rows.
+const TAG: u8 = 1;
+
+type OwnRow = (Vec<u8>, Option<RowValue>);
+
+pub(super) fn own_row(key: &[u8], bytes: Vec<u8>) -> OwnRow {
+    (key.to_vec(), Some(RowValue::Here(TAG, bytes)))
+}
+
+pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
+    own_row(JOURNAL_KEY, encode(position, 64))
+}
+
+/// `live_bytes`: `None` removes the row.
+pub(super) fn segment_row(segment: SegmentNumber, live_bytes: Option<u64>) -> OwnRow {
+    let value = live_bytes.map(|bytes| RowValue::Here(TAG, bytes.to_le_bytes().to_vec()));
+    ([SEGMENT_KEY, &segment.to_be_bytes()].concat(), value)
+}
+
+fn bytes_of(value: &Option<RowValue>) -> Option<&[u8]> {
+    match value {
+        Some(RowValue::Here(TAG, bytes)) => Some(bytes),
+        _ => None,
+    }
+}
+
+/// What the node's own rows say of the journal: its position, and the bytes in use of each closed segment.
+pub(super) fn read_journal_rows(
+    own: &TableChanges,
+) -> Result<(JournalPosition, BTreeMap<SegmentNumber, u64>), OpenError> {
+    check_schema(own)?;
+    let unknown = || OpenError::Damaged("a row about its journal is of no known form".to_owned());
+    let position = own.get(JOURNAL_KEY).and_then(|it| postcard::from_bytes(bytes_of(it)?).ok());
+    let live = own.iter().filter_map(|(key, value)| Some((key.strip_prefix(SEGMENT_KEY)?, value)));
+    let live = live.map(|(segment, value)| {
+        let bytes = u64::from_le_bytes(bytes_of(value)?.try_into().ok()?);
+        Some((SegmentNumber::from_be_bytes(segment.try_into().ok()?), bytes))
+    });
+    position.zip(live.collect()).ok_or_else(unknown)
+}
+
+fn check_schema(own: &TableChanges) -> Result<(), OpenError> {
+    let version = own.get(SCHEMA_KEY).and_then(|row| bytes_of(row)?.try_into().ok());
+    match version.map(u32::from_le_bytes) {
+        Some(SCHEMA_VERSION) => Ok(()),
+        None => Err(OpenError::NotAStore("it names no schema".to_owned())),
+        Some(older) if older < SCHEMA_VERSION => {
+            Err(OpenError::NotAStore(format!("schema {older} was never released")))
+        }
+        Some(found) => Err(OpenError::NewerSchema { found, known: SCHEMA_VERSION }),
+    }
+}
 
 /// Until redb's first commit a file is no longer than this.
 const UNBORN_BYTES_MAX: u64 = 256 << 10;
@@ -20,7 +82,7 @@ const MAGIC_BYTES: usize = 9;
 
 /// A power cut while redb made the file leaves one without its magic number, which redb refuses to open.
 /// Such a file holds no commit and begins anew; any other byte in it forbids that.
-pub(super) fn restart_unfinished_birth(file: &Shelf) -> Result<(), OpenError> {
+pub(super) fn restart_unfinished_birth(file: &GuardedFile) -> Result<(), OpenError> {
     let len = file.len()?;
     if len == 0 || len > UNBORN_BYTES_MAX {
         return Ok(());
@@ -38,13 +100,26 @@ pub(super) fn restart_unfinished_birth(file: &Shelf) -> Result<(), OpenError> {
 
 /// Makes all tables and the schema row in a new store; in an old one they must all be there, so
 /// that a damaged directory of tables is not taken for empty tables.
-pub(super) fn settle_tables(database: &Database) -> Result<(), OpenError> {
+pub(super) fn settle_tables(
+    database: &Database,
+    journal: &GuardedFile,
+    segment_bytes: u64,
+) -> Result<(), OpenError> {
     let names = || -> Result<Vec<String>, redb::Error> {
         Ok(database.begin_read()?.list_tables()?.map(|table| table.name().to_owned()).collect())
     };
     let names = names().map_err(open_error)?;
     if names.is_empty() {
-        return make_tables(database).map_err(open_error);
+        if !Journal::is_unused(journal)? {
+            return Err(OpenError::Incomplete("its tables are missing"));
+        }
+        // Nothing but the bytes on the disk depends on the id, so a simulation need not draw it.
+        let id = (&SystemRng as &dyn Rng).bytes();
+        // The journal first: until the tables are made, the next start makes both anew.
+        Journal::create(journal, &id)?;
+        let segment_bytes = segment_bytes.next_multiple_of(PAGE as u64);
+        let position = JournalPosition { id, segment_bytes, next_record: 1, open: [0, 1] };
+        return make_tables(database, &position).map_err(open_error);
     }
     let is_there = |table: &&Table| names.iter().any(|name| name == table.name());
     match Table::ALL.iter().filter(is_there).count() {
@@ -57,12 +132,12 @@ pub(super) fn settle_tables(database: &Database) -> Result<(), OpenError> {
 }
 
 /// In one transaction.
-fn make_tables(database: &Database) -> Result<(), redb::Error> {
+fn make_tables(database: &Database, position: &JournalPosition) -> Result<(), redb::Error> {
     let transaction = begin_durable(database)?;
     for table in Table::ALL {
         transaction.open_table(definition(table))?;
     }
-    let version = (SCHEMA_KEY.to_vec(), Some((SCHEMA_TAG, SCHEMA_VERSION.to_le_bytes().to_vec())));
-    put_rows(&transaction, &Changes::from([(Table::Node, [version].into())]))?;
+    let version = own_row(SCHEMA_KEY, SCHEMA_VERSION.to_le_bytes().to_vec());
+    mirror::put_rows(&transaction, &[version, position_row(position)].into())?;
     Ok(transaction.commit()?)
 }

@@ -3,9 +3,9 @@
 //! The one guard before every write. It refuses early, so that memory stays bounded and a full disk
 //! never reaches a commit [R9].
 
-use super::journal::{JOURNAL_BYTES, JOURNAL_ROWS_MAX};
 use crate::base::limits::{
-    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
+    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, STORE_WAITING_BYTES_MAX,
+    STORE_WAITING_BYTES_RESERVE,
 };
 use crate::base::seams::BlockFile;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -14,10 +14,10 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
 
-/// Bytes one commit may add to the file at worst: its values rounded up to pages of twice their
-/// size, and for each row two rewritten tree pages of 4 KiB. With it goes all that is in the journal.
-pub(super) const BATCH_WORST_BYTES: u64 = 2 * (COMMIT_BYTES_MAX as u64 + JOURNAL_BYTES)
-    + (COMMIT_ROWS_MAX + JOURNAL_ROWS_MAX) as u64 * 2 * 4096;
+/// Bytes that one checkpoint may add to the tables at worst: the values of a large commit, rounded up to pages of
+/// twice their size, and a rewritten page of 4 KiB for each row.
+pub(super) const BATCH_WORST_BYTES: u64 =
+    2 * COMMIT_BYTES_MAX as u64 + (COMMIT_ROWS_MAX + MEMTABLE_ROWS_MAX) as u64 * 4096;
 /// The writer asks for the free bytes no more often than this.
 pub(super) const REFRESH_BUSY: Duration = Duration::from_millis(50);
 /// While nothing is written, callers ask no more often than this.
@@ -43,6 +43,17 @@ pub enum NoRoom {
     DiskFull,
 }
 
+/// Where a checkpoint finds room for payloads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DiskRoom {
+    /// On the disk: payloads stay in the journal, and the tables may grow by the rest of sparse segments.
+    OnDisk,
+    /// The disk is nearly full, and removed messages have left room in the tables: payloads go there.
+    InTables,
+    /// Nothing is moved that need not be.
+    None,
+}
+
 /// Counts waiting and free bytes.
 pub(super) struct Space {
     file: Arc<dyn BlockFile>,
@@ -51,8 +62,8 @@ pub(super) struct Space {
     waiting: AtomicUsize,
     /// As last read; 0 when the disk would not say.
     free: AtomicU64,
-    /// Bytes of messages that were removed since the file was opened, and whose space is not in use again.
-    /// The file keeps its length, and new rows go there.
+    /// Bytes of messages that were removed from the tables since they were opened, and whose space is not in use
+    /// again. Their file keeps its length, and new rows go there.
     reusable: AtomicU64,
     /// The last result of [`Space::is_full`].
     was_full: AtomicBool,
@@ -132,6 +143,22 @@ impl Space {
         is_full
     }
 
+    /// Whether the disk is full or nearly so: the room of removed messages is needed at once.
+    pub(super) fn is_tight(&self) -> bool {
+        self.free_bytes() < self.least_bytes().saturating_add(2 * BATCH_WORST_BYTES)
+    }
+
+    /// Where the payloads of a segment of so many bytes find room.
+    pub(super) fn room_for(&self, segment_bytes: u64) -> DiskRoom {
+        if self.free_bytes() <= BATCH_WORST_BYTES {
+            DiskRoom::None
+        } else if self.is_tight() && self.reusable.load(Ordering::Acquire) >= 2 * segment_bytes {
+            DiskRoom::InTables
+        } else {
+            DiskRoom::OnDisk
+        }
+    }
+
     /// Reads the free bytes anew when the last reading is older than `age`.
     pub(super) fn refresh(&self, age: Duration) {
         // If the lock is taken, another caller is reading the disk: the last reading is good enough.
@@ -143,7 +170,7 @@ impl Space {
         }
     }
 
-    /// Notes which bytes of messages a commit removed and added. Called by the writer alone.
+    /// Notes which bytes of messages a checkpoint removed and added. Only one runs at a time.
     pub(super) fn note_messages(&self, removed_bytes: u64, added_bytes: u64) {
         let reusable = self.reusable.load(Ordering::Acquire) + removed_bytes;
         self.reusable.store(reusable.saturating_sub(added_bytes), Ordering::Release);
@@ -186,6 +213,9 @@ mod tests {
             Ok(())
         }
         fn set_len(&self, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+        fn discard(&self, _: u64, _: u64) -> io::Result<()> {
             Ok(())
         }
         fn sync(&self) -> io::Result<()> {

@@ -2,8 +2,6 @@
 use super::*;
 use crate::base::seams::SystemSpawn;
 
-const CACHE: usize = 1 << 20;
-
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
     RowOp::Put { table, key: key.to_vec(), tag: 7, bytes: bytes.to_vec() }
 }
@@ -28,8 +26,14 @@ impl Home {
         Arc::new(FileDisk::open(self.0.path().join("store")).unwrap())
     }
 
+    /// The files of the tables and of the journal.
+    fn files(&self) -> [std::path::PathBuf; 2] {
+        std::fs::create_dir_all(self.0.path().join("store")).unwrap();
+        FileDisk::FILES.map(|name| self.0.path().join("store").join(name))
+    }
+
     fn open(&self) -> Result<OpenStore, OpenError> {
-        Store::open(self.disk(), CACHE)
+        Store::open(self.disk(), &small())
     }
 
     fn start(&self, last_commit: u64) -> Store {
@@ -148,11 +152,11 @@ async fn a_newer_schema_is_refused_in_one_sentence() {
     let home = Home::new();
     let store = home.start(0);
     let (key, tag) = (schema::SCHEMA_KEY.to_vec(), 1);
-    let newer = RowOp::Put { table: Table::Node, key, tag, bytes: 6u32.to_le_bytes().to_vec() };
+    let newer = RowOp::Put { table: Table::Node, key, tag, bytes: 7u32.to_le_bytes().to_vec() };
     submit(&store, vec![newer]).await.unwrap();
     store.close().await;
     let error = home.open().err().unwrap();
-    assert!(matches!(error, OpenError::NewerSchema { found: 6, known: 5 }), "{error}");
+    assert!(matches!(error, OpenError::NewerSchema { found: 7, known: 6 }), "{error}");
     assert!(error.to_string().contains("start the version that wrote it"));
 }
 
@@ -160,9 +164,7 @@ async fn a_newer_schema_is_refused_in_one_sentence() {
 async fn a_table_that_should_be_there_is_not_made_anew() {
     let home = Home::new();
     home.start(0).close().await;
-    let path = home.0.path().join("store");
-    let tables = std::fs::read(&path).unwrap().split_off(journal::JOURNAL_BYTES as usize);
-    std::fs::write(&path, tables).unwrap();
+    let [path, _] = home.files();
     let file = redb::Database::open(path).unwrap();
     let write = file.begin_write().unwrap();
     let table = redb::TableDefinition::<&[u8], &[u8]>::new("acceptors");
@@ -181,13 +183,13 @@ async fn r8_a_damaged_row_of_the_node_is_mended_from_its_other_copy() {
     let store = home.start(0);
     submit(&store, vec![put(Table::Node, KEY, bytes)]).await.unwrap();
     store.close().await;
-    let path = home.0.path().join("store");
+    let [path, _] = home.files();
     let flip = |tag: u8, at: usize| {
         let mut stored = vec![0; codec::HEADER_BYTES + bytes.len()];
         codec::encode_into(&mut stored, KEY, tag, bytes);
         let mut file = std::fs::read(&path).unwrap();
         let mut flipped = 0;
-        for page in file[journal::JOURNAL_BYTES as usize..].chunks_mut(4_096) {
+        for page in file.chunks_mut(4_096) {
             let find = |part: &[u8]| page.windows(part.len()).position(|it| it == part);
             let (Some(key), Some(value)) = (find(KEY), find(&stored)) else { continue };
             page[at.checked_sub(KEY.len()).map_or(key + at, |at| value + at)] ^= 0x10;
@@ -209,9 +211,8 @@ async fn r8_a_damaged_row_of_the_node_is_mended_from_its_other_copy() {
 #[test]
 fn what_is_no_store_is_refused_and_left_alone() {
     let home = Home::new();
-    let path = home.0.path().join("store");
+    let [path, _] = home.files();
     for content in [&b"some text"[..], &[0; 100], &[1; 100_000]] {
-        std::fs::remove_file(&path).ok();
         std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), content).unwrap();
         match home.open() {
             // A power cut can leave zeros in a file that never held anything.
@@ -231,7 +232,7 @@ fn what_is_no_store_is_refused_and_left_alone() {
     assert!(matches!(home.open(), Err(OpenError::NotAStore(_))));
 }
 
-/// The ticket of a short commit resolves before its rows are in the tables: a read waits for them.
+/// Checkpoints run meanwhile, and take the rows out of the memtable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_ticket_tells_is_there_to_read() {
     let home = Home::new();
@@ -243,60 +244,39 @@ async fn what_a_ticket_tells_is_there_to_read() {
     }
 }
 
-/// A file that has filled its disk keeps its length when it is emptied, as long as anything lies near its
-/// end. What is free inside it takes new messages all the same.
 #[tokio::test]
-async fn r9_an_emptied_store_takes_messages_again_though_its_file_is_as_long() {
-    #[derive(Debug)]
-    struct Small(FileDisk, u64);
-    impl BlockFile for Small {
-        fn len(&self) -> io::Result<u64> {
-            self.0.len()
-        }
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-            self.0.read(offset, out)
-        }
-        fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-            self.0.write(offset, bytes)
-        }
-        fn set_len(&self, len: u64) -> io::Result<()> {
-            self.0.set_len(len)
-        }
-        fn sync(&self) -> io::Result<()> {
-            self.0.sync()
-        }
-        fn free_bytes(&self) -> io::Result<u64> {
-            Ok(self.1.saturating_sub(self.0.len()?))
-        }
+async fn neither_file_opens_without_the_other_or_with_that_of_another_store() {
+    let (home, other) = (Home::new(), Home::new());
+    for home in [&home, &other] {
+        let store = home.start(0);
+        submit(&store, vec![put(Table::Grants, b"k", b"v")]).await.unwrap();
+        store.close().await;
     }
-    const RESERVE: u64 = 64 << 20;
+    Store::compact(&*home.disk(), &small()).unwrap();
+    for (own, foreign) in home.files().iter().zip(other.files()) {
+        let whole = std::fs::read(own).unwrap();
+        for wrong in [Vec::new(), std::fs::read(foreign).unwrap()] {
+            std::fs::write(own, wrong).unwrap();
+            assert!(matches!(home.open(), Err(OpenError::Incomplete(_))), "{own:?}");
+        }
+        std::fs::write(own, whole).unwrap();
+        assert!(home.open().unwrap().get(Table::Grants, b"k").unwrap().is_some());
+    }
+}
+
+#[tokio::test]
+async fn compacting_gives_back_the_room_of_removed_rows() {
     let home = Home::new();
-    let disk = FileDisk::open(home.0.path().join("store")).unwrap();
-    let small = Small(disk, RESERVE + space::BATCH_WORST_BYTES + (64 << 20));
-    let options = StoreOptions { reserve_bytes: RESERVE, ..options() };
-    let store = Store::open(Arc::new(small), CACHE).unwrap().start(&SystemSpawn, options, 0);
-    let mut sent: Vec<[u8; 2]> = Vec::new();
-    let is_full = loop {
-        let key = u16::try_from(sent.len()).unwrap().to_be_bytes();
-        let message = put(Table::Messages, &key, &[7; 500_000]);
-        match store.admit(WriteClass::Growth, message.bytes()) {
-            Ok(admission) => _ = store.submit(admission, vec![message]).await.unwrap(),
-            Err(why) => break why,
-        }
-        sent.push(key);
-        store.shared.space.refresh(std::time::Duration::ZERO);
-    };
-    assert_eq!(is_full, NoRoom::DiskFull);
-    // All messages but the last one are removed.
-    for key in &sent[..sent.len() - 1] {
-        let removed = vec![delete(Table::Messages, key)];
-        store.submit(store.admit(WriteClass::Reserve, 2).unwrap(), removed).await.unwrap();
+    let store = home.start(0);
+    // Too large for a segment, so the tables get them.
+    for n in 0..20 {
+        submit(&store, vec![put(Table::Messages, &[n], &vec![7; 500_000])]).await.unwrap();
     }
-    drop(store.admit(WriteClass::Growth, 500_000).expect("there is room inside"));
+    submit(&store, (0..19).map(|n| delete(Table::Messages, &[n])).collect()).await.unwrap();
     store.close().await;
-    let before = home.disk().len().unwrap();
-    Store::compact(home.disk(), CACHE).unwrap();
-    assert!(home.disk().len().unwrap() < before / 2, "{before}");
-    let open = home.open().unwrap();
-    assert!(open.get(Table::Messages, sent.last().unwrap()).unwrap().is_some());
+    let taken = || FileDisk::taken_bytes(&home.0.path().join("store")).unwrap();
+    let before = taken();
+    Store::compact(&*home.disk(), &small()).unwrap();
+    assert!(taken() < before / 2, "{before}");
+    assert_eq!(value(&home.start(21), Table::Messages, &[19]).unwrap().len(), 500_000);
 }

@@ -1,16 +1,20 @@
-//! The writer: the one place from which the file is changed.
+//! The writer: the one place from which the journal is written, and checkpoints are begun.
 //!
 //! It takes submissions in the order in which they came, puts as many as are waiting (and fit)
 //! into one commit, and resolves their tickets when that is durable. It waits for no timer: while
-//! one commit is under way, the next batch gathers. After any error it stops for good [R7].
+//! one commit is under way, the next batch gathers. A checkpoint runs beside it, and holds it up only if the next
+//! segment is full before the checkpoint has ended. After any error it stops for good [R7].
 
-use super::database::{Changes, Committed, Rows, lacks_from, panic_text};
-use super::journal::{Journal, SHORT_BYTES_MAX, SHORT_ROWS_MAX};
+use super::checkpoint::{Checkpoint, Checkpointer};
+use super::database::{Rows, without_panic};
+use super::journal::Appender;
+use super::memtable::{Changes, RowValue};
 use super::space::{Admission, REFRESH_BUSY, Space};
-use super::{RowOp, Stamper, Table};
-use crate::base::limits::{COMMIT_BYTES_MAX, COMMIT_ROWS_MAX};
+use super::{RowOp, Stamper, Table, record};
+use crate::base::limits::{COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_TIME};
+use crate::base::seams::Spawn;
 use metrics::{Counter, Gauge, Histogram};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -47,22 +51,83 @@ pub(super) struct StoreState {
     pub(super) failed: watch::Sender<bool>,
 }
 
+impl StoreState {
+    /// Stops for good. It is unknown what is durable, and a second fsync could claim what the first one lost:
+    /// nothing is tried again, the process must end [R7].
+    fn fail(&self, why: &str) {
+        self.rows.journal.file.fail();
+        if !self.failed.send_replace(true) {
+            tracing::error!(why, "the store failed to write; this process must end");
+        }
+    }
+
+    /// Runs a checkpoint; `None`: it has failed, and the store with it.
+    fn checkpoint(
+        &self,
+        mut by: Checkpointer,
+        changes: &Changes,
+        kind: Checkpoint,
+    ) -> Option<Checkpointer> {
+        let began = Instant::now();
+        let ran = without_panic(|| by.run(&self.rows, changes, kind));
+        let turnover = ran.inspect_err(|why| self.fail(why)).ok()?;
+        self.space.note_messages(turnover.removed_bytes, turnover.added_bytes);
+        self.space.refresh(Duration::ZERO);
+        metrics::histogram!("tertulia_checkpoint_seconds").record(began.elapsed().as_secs_f64());
+        Some(by)
+    }
+}
+
+/// A checkpoint for the thread that runs them.
+type CheckpointJob = Box<dyn FnOnce() + Send>;
+
+/// What decides when the segment that is being written ends.
+struct ActiveSegment {
+    began: Instant,
+    /// How many rows its commits have changed.
+    rows: usize,
+    /// It removes a message, whose room comes back with the checkpoint.
+    frees_room: bool,
+}
+
+impl ActiveSegment {
+    fn new() -> Self {
+        Self { began: Instant::now(), rows: 0, frees_room: false }
+    }
+
+    fn is_due(&self, space: &Space) -> bool {
+        self.rows >= MEMTABLE_ROWS_MAX
+            || self.began.elapsed() >= SEGMENT_TIME
+            || (self.frees_room && space.is_tight())
+    }
+}
+
 pub(super) struct Writer {
-    pub(super) shared: Arc<StoreState>,
-    pub(super) queue: mpsc::UnboundedReceiver<WriterCommand>,
-    pub(super) stamp: Stamper,
-    pub(super) journal: Option<Journal>,
+    shared: Arc<StoreState>,
+    queue: mpsc::UnboundedReceiver<WriterCommand>,
+    stamp: Stamper,
+    appender: Appender,
+    segment: ActiveSegment,
+    /// Brings the checkpointer back when it is idle. So there is never more than one job.
+    checkpointer: oneshot::Receiver<Option<Checkpointer>>,
+    jobs: mpsc::UnboundedSender<CheckpointJob>,
     /// The next submission, when it did not fit into the batch before it.
-    pub(super) held: Option<Submission>,
+    held: Option<Submission>,
     /// The last batch had more than one submission: there may be more that wait for a core.
-    pub(super) is_crowded: bool,
-    pub(super) meters: WriterMetrics,
+    is_crowded: bool,
+    meters: WriterMetrics,
     /// Dropped with the writer: how `close` learns of its end.
-    pub(super) _ended: watch::Sender<()>,
+    _ended: watch::Sender<()>,
+}
+
+fn idle(checkpointer: Checkpointer) -> oneshot::Receiver<Option<Checkpointer>> {
+    let (sender, receiver) = oneshot::channel();
+    let _ = sender.send(Some(checkpointer));
+    receiver
 }
 
 /// The metrics of the store.
-pub(super) struct WriterMetrics {
+struct WriterMetrics {
     commits: Counter,
     rows: Histogram,
     bytes: Histogram,
@@ -72,7 +137,7 @@ pub(super) struct WriterMetrics {
 }
 
 impl WriterMetrics {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         Self {
             commits: metrics::counter!("tertulia_commits_total"),
             rows: metrics::histogram!("tertulia_commit_rows"),
@@ -108,10 +173,10 @@ struct Batch {
 
 impl Batch {
     /// Whether it may take this one; the first always fits, so that none waits for ever.
-    fn has_room_for(&self, next: &Submission) -> bool {
+    fn has_room_for(&self, next: &Submission, bytes_max: usize) -> bool {
         self.submissions.is_empty()
             || (self.rows + next.ops.len() <= COMMIT_ROWS_MAX
-                && self.bytes + next.bytes <= COMMIT_BYTES_MAX)
+                && self.bytes + next.bytes <= bytes_max)
     }
 
     fn push(&mut self, next: Submission) {
@@ -136,7 +201,9 @@ impl Batch {
         let ops = self.submissions.iter_mut().flat_map(|submission| submission.ops.drain(..));
         for op in ops.chain([stamp]) {
             let (table, key, row) = match op {
-                RowOp::Put { table, key, tag, bytes } => (table, key, Some((tag, bytes))),
+                RowOp::Put { table, key, tag, bytes } => {
+                    (table, key, Some(RowValue::Here(tag, bytes)))
+                }
                 RowOp::Delete { table, key } => (table, key, None),
             };
             changes.entry(table).or_default().insert(key, row);
@@ -145,53 +212,52 @@ impl Batch {
     }
 }
 
-/// Makes changes durable, short ones in the journal, and calls `tell` when they are.
-fn commit(
-    rows: &Rows,
-    journal: Option<&mut Journal>,
-    mut changes: Changes,
-    tell: impl FnOnce(),
-) -> Result<Committed, String> {
-    let Some(journal) = journal else {
-        let committed = rows.commit(&changes).map_err(|error| error.to_string())?;
-        tell();
-        return Ok(committed);
-    };
-    let began = Instant::now();
-    if is_short(&changes) && journal.append(&changes).map_err(|error| error.to_string())? {
-        let took = began.elapsed();
-        let applied = rows.apply(&changes, tell).map_err(|error| error.to_string())?;
-        return Ok(Committed { took, ..applied });
-    }
-    changes.entry(Table::Node).or_default().extend([lacks_from(journal.next())]);
-    let committed = rows.commit(&changes).map_err(|error| error.to_string())?;
-    journal.begin();
-    tell();
-    Ok(committed)
-}
-
-fn is_short(changes: &Changes) -> bool {
-    let rows = || changes.values().flatten();
-    let bytes = |(key, row): (&Vec<u8>, &Option<(u8, Vec<u8>)>)| {
-        key.len() + row.as_ref().map_or(0, |(_, bytes)| bytes.len())
-    };
-    rows().take(SHORT_ROWS_MAX + 1).count() <= SHORT_ROWS_MAX
-        && rows().map(bytes).sum::<usize>() <= SHORT_BYTES_MAX
-}
-
 impl Writer {
+    /// Starts the threads of the writer and of its checkpoints. The receiver is closed when the writer has ended.
+    pub(super) fn start(
+        spawn: &dyn Spawn,
+        shared: Arc<StoreState>,
+        checkpointer: Checkpointer,
+        stamp: Stamper,
+    ) -> (mpsc::UnboundedSender<WriterCommand>, watch::Receiver<()>) {
+        let ((commands, queue), (jobs, mut waiting)) =
+            (mpsc::unbounded_channel(), mpsc::unbounded_channel::<CheckpointJob>());
+        let (_ended, ended) = watch::channel(());
+        let writer = Self {
+            appender: Appender::new(shared.rows.journal.clone(), &checkpointer.position),
+            segment: ActiveSegment::new(),
+            checkpointer: idle(checkpointer),
+            held: None,
+            is_crowded: false,
+            meters: WriterMetrics::new(),
+            shared,
+            queue,
+            stamp,
+            jobs,
+            _ended,
+        };
+        spawn.dedicated("store-writer", Box::pin(writer.run()));
+        let checkpoints = async move {
+            while let Some(job) = waiting.recv().await {
+                job();
+            }
+        };
+        spawn.dedicated("store-tables", Box::pin(checkpoints));
+        (commands, ended)
+    }
+
     /// Writes until the store is closed, dropped, or broken.
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         self.meters.read_space(&self.shared.space);
         while let Some(mut batch) = self.next_batch().await {
             self.shared.space.refresh(REFRESH_BUSY);
             self.meters.read_space(&self.shared.space);
-            if let Err(why) = self.write(&mut batch) {
+            if let Err(why) = self.write(&mut batch).await {
                 return self.fail(&why, batch).await;
             }
             self.meters.read_space(&self.shared.space);
         }
-        if let Err(error) = self.shared.rows.close() {
+        if let Err(error) = self.empty_journal().await.and_then(|_| self.shared.rows.close()) {
             // All commits are durable; the next opening only takes longer.
             tracing::warn!(error, "the store did not close cleanly");
         }
@@ -215,9 +281,11 @@ impl Writer {
             // its own. A single submitter is not to wait for threads that submit nothing.
             std::thread::yield_now();
         }
+        // Several commits fill a segment well, and only a single submission can be too large for one.
+        let bytes_max = COMMIT_BYTES_MAX.min(self.shared.rows.journal.segment_bytes as usize / 4);
         while let Ok(message) = self.queue.try_recv() {
             let Some(next) = self.open_message(message) else { continue };
-            if !batch.has_room_for(&next) {
+            if !batch.has_room_for(&next, bytes_max) {
                 self.held = Some(next);
                 break;
             }
@@ -240,41 +308,96 @@ impl Writer {
 
     /// Makes the batch durable, and resolves its tickets. Barriers alone need no commit: all before them
     /// is durable.
-    fn write(&mut self, batch: &mut Batch) -> Result<(), String> {
-        let last = self.shared.last_commit.load(Ordering::Acquire);
-        if batch.rows == 0 {
-            batch.is_durable(last);
-            return Ok(());
+    async fn write(&mut self, batch: &mut Batch) -> Result<(), String> {
+        let mut number = self.shared.last_commit.load(Ordering::Acquire);
+        if batch.rows > 0 {
+            number += 1;
+            let changes =
+                without_panic(|| Ok::<_, Infallible>(batch.take_changes((self.stamp)(number))))?;
+            let began = Instant::now();
+            self.commit(changes).await?;
+            self.meters.count(batch.rows, batch.bytes, began.elapsed());
+            self.shared.last_commit.store(number, Ordering::Release);
+            if batch.is_word {
+                self.shared.last_word.store(number, Ordering::Release);
+            }
         }
-        let shared = self.shared.clone();
-        let (is_word, rows, bytes) = (batch.is_word, batch.rows, batch.bytes);
-        let commit = || {
-            let changes = batch.take_changes((self.stamp)(last + 1));
-            let tell = || {
-                shared.last_commit.store(last + 1, Ordering::Release);
-                if is_word {
-                    shared.last_word.store(last + 1, Ordering::Release);
-                }
-                batch.is_durable(last + 1);
-            };
-            commit(&shared.rows, self.journal.as_mut(), changes, tell)
-        };
-        let committed = catch_unwind(AssertUnwindSafe(commit))
-            .unwrap_or_else(|panic| Err(panic_text(&*panic)))?;
-        self.shared.space.note_messages(committed.removed_bytes, committed.added_bytes);
-        self.meters.count(rows, bytes, committed.took);
+        if self.held.is_none() && self.queue.is_empty() {
+            self.appender.seal().map_err(|error| error.to_string())?;
+        }
+        batch.is_durable(number);
+        if self.segment.is_due(&self.shared.space) {
+            self.end_segment().await?;
+        }
         Ok(())
     }
 
-    /// Stops for good. It is unknown what of the batch is durable, and a second fsync could claim what the
-    /// first one lost: nothing is tried again, all tickets fail, the process must end [R7].
+    /// Makes changes durable and visible.
+    async fn commit(&mut self, mut changes: Changes) -> Result<(), String> {
+        let bytes = record::size(&changes);
+        if !self.appender.fits(bytes) {
+            self.end_segment().await?;
+        }
+        if !self.appender.fits(bytes) || self.shared.rows.removes_damaged(&changes) {
+            let by = self.empty_journal().await?;
+            let by = self.shared.checkpoint(by, &changes, Checkpoint::Direct);
+            self.checkpointer = idle(by.ok_or(CHECKPOINT_FAILED)?);
+            return Ok(());
+        }
+        without_panic(|| self.appender.append(&mut changes))?;
+        let mut messages = changes.get(&Table::Messages).into_iter().flatten();
+        self.segment.frees_room |= messages.any(|(_, value)| value.is_none());
+        self.segment.rows = self.shared.rows.insert(changes);
+        Ok(())
+    }
+
+    /// Waits for the end of the last checkpoint, and takes the checkpointer.
+    async fn take_checkpointer(&mut self) -> Result<Checkpointer, String> {
+        let taken = std::mem::replace(&mut self.checkpointer, oneshot::channel().1);
+        Ok(taken.await.ok().flatten().ok_or(CHECKPOINT_FAILED)?)
+    }
+
+    /// Goes on in the next segment, and begins the checkpoint of this one, if it has a record.
+    async fn end_segment(&mut self) -> Result<(), String> {
+        self.segment = ActiveSegment::new();
+        if self.appender.is_empty() {
+            return Ok(());
+        }
+        // Only the last checkpoint has durably named the next segment, and ended the reads of its old payloads.
+        let by = self.take_checkpointer().await?;
+        self.appender.switch(by.position.open[1]);
+        let kind = Checkpoint::SegmentEnd {
+            next_record: self.appender.next_record(),
+            room: self.shared.space.room_for(self.shared.rows.journal.segment_bytes),
+        };
+        let (shared, changes, (done, checkpointer)) =
+            (self.shared.clone(), self.shared.rows.freeze(), oneshot::channel());
+        self.checkpointer = checkpointer;
+        let job = move || {
+            let by = shared.checkpoint(by, &changes, kind);
+            // The files have to be unlocked by the time a closing writer ends.
+            drop(shared);
+            let _ = done.send(by);
+        };
+        self.jobs.send(Box::new(job)).map_err(|_| CHECKPOINT_FAILED.to_owned())
+    }
+
+    /// Waits until the tables lack nothing of the journal, and takes the checkpointer.
+    async fn empty_journal(&mut self) -> Result<Checkpointer, String> {
+        self.end_segment().await?;
+        self.take_checkpointer().await
+    }
+
+    /// Ends the store: all tickets fail.
     async fn fail(&mut self, why: &str, batch: Batch) {
-        tracing::error!(why, "the store failed to write; this process must end");
-        self.shared.failed.send_replace(true);
+        self.shared.fail(why);
         drop(batch);
         self.held = None;
         self.queue.close();
         // Drained to the end, with the ones being sent at this moment: no ticket waits for ever.
         while self.queue.recv().await.is_some() {}
+        let _ = self.take_checkpointer().await;
     }
 }
+
+const CHECKPOINT_FAILED: &str = "a checkpoint has failed";

@@ -149,7 +149,7 @@ async fn three_processes_are_born_one_dies_and_is_started_again_one_is_emptied()
     // Node 3 loses its data, but not its settings: it comes back as a new node, which is no member.
     kill(dev.pid(3), rustix::process::Signal::KILL);
     until(&mut dev.lines, "node-3 has ended").await;
-    std::fs::remove_file(dev.folder(3).join("tertulia.redb")).unwrap();
+    std::fs::remove_dir_all(dev.folder(3).join("store")).unwrap();
     let (mut third, said) = dev.serve(3).await;
     assert!(said[0].contains("no member of the cluster"), "{said:?}");
     assert_eq!(dev.readyz(3).await, (503, "not-a-member".to_owned()));
@@ -224,8 +224,6 @@ async fn a_node_that_is_told_to_end_while_it_starts_closes_its_store() {
     let pid = rustix::process::Pid::from_raw(i32::try_from(node.id()).unwrap()).unwrap();
     kill(pid, rustix::process::Signal::TERM);
     assert!(node.wait().unwrap().success());
-    // Opened read-only, redb refuses a file that needs a repair. The tables come behind the journal.
-    let tables = std::fs::read(folder.path().join("tertulia.redb")).unwrap().split_off(512 << 10);
-    std::fs::write(folder.path().join("tables"), tables).unwrap();
-    redb::ReadOnlyDatabase::open(folder.path().join("tables")).unwrap();
+    // Opened read-only, redb refuses a file that needs a repair.
+    redb::ReadOnlyDatabase::open(folder.path().join("store/tables.redb")).unwrap();
 }

@@ -171,9 +171,9 @@ impl Cluster {
         Process::begin(&self.folder(at + NODES), &settings)
     }
 
-    /// The file in which a node keeps everything.
+    /// The folder in which a node keeps everything.
     pub fn store(&self, at: usize) -> PathBuf {
-        self.folder(at).join("data/tertulia.redb")
+        self.folder(at).join("data/store")
     }
 
     /// Runs `tertulia cluster recover` over the folder of a node, with the stores of others.

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
-use crate::common::rows::{offsets_of, stored_rows};
+use crate::common::rows::{offsets_of, read_store, stored_rows, write_store};
 use crate::load::{Load, MIXED};
 use crate::{IN_TIME, TURN, Window, conclude};
 use reqwest::Method;
@@ -20,9 +20,9 @@ const WORK: usize = 200;
 const STILL: usize = 300;
 const GIB: u64 = 1 << 30;
 
-/// Flips a bit of the first rows of each table in the file of a node that has stopped.
+/// Flips a bit of the first rows of each table in the files of a node that has stopped.
 fn damage(store: &Path, tables: &[Table], rows: usize) {
-    let whole = std::fs::read(store).unwrap();
+    let whole = read_store(store);
     let mut image = whole.clone();
     for table in tables {
         let mut struck = 0;
@@ -34,7 +34,7 @@ fn damage(store: &Path, tables: &[Table], rows: usize) {
         }
         assert!(struck > 0, "{table:?} has no row to damage");
     }
-    std::fs::write(store, image).unwrap();
+    write_store(store, &image);
 }
 
 /// Fills every table with rows that stay, whatever the clients do.

@@ -173,18 +173,18 @@ async fn r4_f14_g17_a_process_over_an_older_copy_of_its_folder_waits_to_be_repla
     let name = load.id_of(at).await;
     cluster.node(at).kill();
     let data = cluster.folder(at).join("data");
-    let (store, copy) = (data.join("tertulia.redb"), cluster.folder(at).join("copy"));
-    std::fs::copy(&store, &copy).unwrap();
+    let store = cluster.store(at);
+    let copy = common::rows::read_store(&store);
     cluster.start(at).await;
     cluster.says(at, 200).await;
     cluster.node(at).kill();
-    std::fs::copy(&copy, &store).unwrap();
+    common::rows::write_store(&store, &copy);
     let refused = cluster.fails_to_start(at).await;
     assert!(refused.contains("an older copy"), "{refused}");
     let asides = || {
         let names = std::fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().file_name());
         let is_aside =
-            |name: &std::ffi::OsString| name.to_string_lossy().starts_with("tertulia.redb.older-");
+            |name: &std::ffi::OsString| name.to_string_lossy().starts_with("store.older-");
         names.filter(is_aside).count()
     };
     assert!(store.exists() && asides() == 0, "nobody has decided anything yet");

@@ -2,7 +2,9 @@
 
 use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
+use crate::common::fault_disk::image_of;
 use crate::common::reply::Reply;
+use crate::common::rows::{read_store, write_store};
 use crate::load::Load;
 use crate::{IN_TIME, TURN};
 use reqwest::Method;
@@ -127,7 +129,7 @@ async fn g17_what_goes_on_takes_in_what_only_other_copies_have() {
     cluster.kill_all();
 
     let nonsense = cluster.folder(0).join("nonsense");
-    std::fs::write(&nonsense, vec![7; 1 << 20]).unwrap();
+    write_store(&nonsense, &image_of([&vec![7; 1 << 20], &[7; 100]]));
     let refused = cluster.recover(last, &[nonsense]).await.unwrap_err();
     assert!(refused.contains("nonsense") && refused.contains("nothing was changed"), "{refused}");
     let other = cluster.store(0);
@@ -159,10 +161,10 @@ async fn r4_g17_three_older_copies_never_go_on_by_themselves_in_whatever_order_t
     let mut cluster = Cluster::born().await;
     let load = Load::new(&cluster).await;
     load.must(0, Method::PUT, "queues/kept", json!({})).await;
-    let copy = |cluster: &Cluster, at| cluster.folder(at).join("copy");
+    let mut copies = Vec::new();
     for at in 0..NODES {
         cluster.node(at).kill();
-        std::fs::copy(cluster.store(at), copy(&cluster, at)).unwrap();
+        copies.push(read_store(&cluster.store(at)));
         cluster.start(at).await;
         cluster.says(at, 200).await;
         send(&load, at, &at.to_string(), "all").await;
@@ -171,8 +173,8 @@ async fn r4_g17_three_older_copies_never_go_on_by_themselves_in_whatever_order_t
         (NODES - 1, [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]]);
     for order in orders {
         cluster.kill_all();
-        for at in 0..NODES {
-            std::fs::copy(copy(&cluster, at), cluster.store(at)).unwrap();
+        for (at, copy) in copies.iter().enumerate() {
+            write_store(&cluster.store(at), copy);
         }
         for at in order {
             cluster.begin(at);
@@ -207,8 +209,7 @@ async fn r4_g17_a_copy_of_a_node_does_not_start_beside_it() {
     let at = NODES - 1;
     cluster.says(at, 200).await;
     cluster.node(at).kill();
-    std::fs::create_dir_all(cluster.folder(at + NODES).join("data")).unwrap();
-    std::fs::copy(cluster.store(at), cluster.store(at + NODES)).unwrap();
+    write_store(&cluster.store(at + NODES), &read_store(&cluster.store(at)));
     cluster.start(at).await;
     cluster.says(at, 200).await;
     let mut copy = cluster.begin_copy(at);

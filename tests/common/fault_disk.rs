@@ -1,20 +1,38 @@
-//! A disk that fails on purpose: a [`BlockFile`] in memory which models a write-back cache.
+//! A disk that fails on purpose: two [`BlockFile`]s in memory which model a write-back cache.
 //!
 //! What was written but not synced is *pending*. [`FaultDisk::power_loss`] decides the fate of
 //! every pending write from a seed (kept, lost, or torn at sectors of 512 B) and gives the disk as
 //! the next start finds it. The old one answers every write and sync with an error from then on.
 //! It is sparse like a real file: only blocks that were written take up space, and `set_cap` is
-//! the size of the disk in such blocks.
+//! the size of the disk in such blocks. A sync covers only its own file.
 //!
-//! Self-contained: use it with `#[path = "common/fault_disk.rs"] mod fault_disk;`.
+//! An *image* is both files in one piece: the length of the first in eight bytes, the first, the second.
+//!
+//! Self-contained: use it with `#[path = "../common/fault_disk.rs"] mod fault_disk;`.
 #![allow(dead_code, missing_docs)]
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use tertulia::base::seams::BlockFile;
+use tertulia::base::seams::{BlockFile, Disk};
+use tertulia::config::StoreSettings;
 
 const SECTOR: usize = 512;
 const BLOCK: usize = 4096;
+
+/// Settings for a store in memory: a few dozen commits fill a segment.
+pub const SMALL_STORE: StoreSettings =
+    StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 };
+
+/// The image of the files of the tables and of the journal.
+pub fn image_of([tables, journal]: [&[u8]; 2]) -> Vec<u8> {
+    [&tables.len().to_le_bytes(), tables, journal].concat()
+}
+
+/// The files of the tables and of the journal in an image.
+pub fn files_of(image: &[u8]) -> [&[u8]; 2] {
+    let (len, both) = image.split_first_chunk().unwrap();
+    both.split_at(usize::from_le_bytes(*len)).into()
+}
 
 #[derive(Debug)]
 enum Pending {
@@ -35,8 +53,12 @@ struct Shared {
     changed: Condvar,
 }
 
+/// One of the disk's files.
+#[derive(Debug)]
+struct FaultFile(FaultDisk, usize);
+
 #[derive(Debug, Default)]
-struct State {
+struct FileState {
     /// What a reader sees.
     now: Vec<u8>,
     /// What the last sync made durable.
@@ -45,9 +67,16 @@ struct State {
     pending: Vec<Pending>,
     /// Blocks of `now` that were written to.
     taken: Vec<bool>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The tables and the journal.
+    files: [FileState; 2],
     power_is_off: bool,
     fail_sync: bool,
     fail_writes: bool,
+    fail_journal_reads: bool,
     hold_sync: bool,
     syncs_held: usize,
     cap: Option<u64>,
@@ -66,12 +95,12 @@ impl FaultDisk {
     /// A disk that holds `image`, all of it durable.
     pub fn with_image(image: Vec<u8>) -> Self {
         let disk = Self::new();
-        {
-            let mut state = disk.lock();
-            state.taken = vec![true; image.len().div_ceil(BLOCK)];
-            state.durable.clone_from(&image);
-            state.now = image;
-        }
+        disk.lock().files = files_of(&image).map(|file| FileState {
+            now: file.to_vec(),
+            durable: file.to_vec(),
+            pending: Vec::new(),
+            taken: file.chunks(BLOCK).map(|block| block != [0; BLOCK]).collect(),
+        });
         disk
     }
 
@@ -86,24 +115,10 @@ impl FaultDisk {
         self.cut_power();
         let state = self.lock();
         let mut random = Xorshift::new(seed);
-        let mut image = state.durable.clone();
         let kept_percent = [33, 66, 95, 100][random.below(4) as usize];
-        for pending in &state.pending {
-            let fate = if random.below(100) < kept_percent { 1 } else { 2 * random.below(2) };
-            match (fate, pending) {
-                (0, _) => {}
-                (1, _) | (_, Pending::Len(_)) => pending.apply(&mut image),
-                (_, Pending::Write(offset, bytes)) => {
-                    for (sector, torn) in bytes.chunks(SECTOR).enumerate() {
-                        if random.next().is_multiple_of(2) {
-                            let offset = offset + (sector * SECTOR) as u64;
-                            Pending::Write(offset, torn.to_vec()).apply(&mut image);
-                        }
-                    }
-                }
-            }
-        }
-        Self::with_image(image)
+        let [tables, journal] =
+            state.files.each_ref().map(|file| file.after_power_loss(&mut random, kept_percent));
+        Self::with_image(image_of([&tables, &journal]))
     }
 
     /// The disk as the next process finds it when this one was killed: it has all writes, but those that were
@@ -114,10 +129,12 @@ impl FaultDisk {
         let disk = Self::new();
         {
             let mut next = disk.lock();
-            next.now.clone_from(&state.now);
-            next.durable.clone_from(&state.durable);
-            next.pending = std::mem::take(&mut state.pending);
-            next.taken.clone_from(&state.taken);
+            next.files = state.files.each_mut().map(|file| FileState {
+                now: file.now.clone(),
+                durable: file.durable.clone(),
+                pending: std::mem::take(&mut file.pending),
+                taken: file.taken.clone(),
+            });
             next.cap = state.cap;
         }
         disk
@@ -125,7 +142,7 @@ impl FaultDisk {
 
     /// What the last sync made durable.
     pub fn durable_image(&self) -> Vec<u8> {
-        self.lock().durable.clone()
+        image_of(self.lock().files.each_ref().map(|file| &file.durable[..]))
     }
 
     /// From now on every write and sync fails, held syncs too.
@@ -151,6 +168,11 @@ impl FaultDisk {
     /// Whether writes fail with EIO.
     pub fn fail_writes(&self, fail: bool) {
         self.lock().fail_writes = fail;
+    }
+
+    /// Whether reads of the journal fail with EIO.
+    pub fn fail_journal_reads(&self, fail: bool) {
+        self.lock().fail_journal_reads = fail;
     }
 
     /// The size of the disk in bytes; `None`: unlimited.
@@ -192,16 +214,24 @@ impl FaultDisk {
         self.lock().taken_bytes()
     }
 
-    /// The content as a reader sees it.
-    pub fn image(&self) -> Vec<u8> {
-        self.lock().now.clone()
+    /// Bytes of the journal's blocks that were written to.
+    pub fn journal_bytes(&self) -> u64 {
+        self.lock().files[1].taken_bytes()
     }
 
-    /// Flips bits of one byte, without a write that the store would know of.
+    /// The image as a reader sees it.
+    pub fn image(&self) -> Vec<u8> {
+        image_of(self.lock().files.each_ref().map(|file| &file.now[..]))
+    }
+
+    /// Flips bits of one byte of the image, without a write that the store would know of.
     pub fn flip(&self, offset: usize, mask: u8) {
         let mut state = self.lock();
-        state.now[offset] ^= mask;
-        if let Some(byte) = state.durable.get_mut(offset) {
+        let (offset, tables) = (offset - size_of::<usize>(), state.files[0].now.len());
+        let (file, offset) = if offset < tables { (0, offset) } else { (1, offset - tables) };
+        let file = &mut state.files[file];
+        file.now[offset] ^= mask;
+        if let Some(byte) = file.durable.get_mut(offset) {
             *byte ^= mask;
         }
     }
@@ -225,7 +255,7 @@ impl Pending {
 
 impl State {
     fn taken_bytes(&self) -> u64 {
-        (self.taken.iter().filter(|taken| **taken).count() * BLOCK) as u64
+        self.files.iter().map(FileState::taken_bytes).sum()
     }
 
     /// Counts an operation. The power may fail during it: then the write is pending, and fails.
@@ -239,6 +269,32 @@ impl State {
             self.power_is_off = *left == 0;
         }
         Ok(self.power_is_off)
+    }
+}
+
+impl FileState {
+    fn taken_bytes(&self) -> u64 {
+        (self.taken.iter().filter(|taken| **taken).count() * BLOCK) as u64
+    }
+
+    fn after_power_loss(&self, random: &mut Xorshift, kept_percent: u64) -> Vec<u8> {
+        let mut image = self.durable.clone();
+        for pending in &self.pending {
+            let fate = if random.below(100) < kept_percent { 1 } else { 2 * random.below(2) };
+            match (fate, pending) {
+                (0, _) => {}
+                (1, _) | (_, Pending::Len(_)) => pending.apply(&mut image),
+                (_, Pending::Write(offset, bytes)) => {
+                    for (sector, torn) in bytes.chunks(SECTOR).enumerate() {
+                        if random.next().is_multiple_of(2) {
+                            let offset = offset + (sector * SECTOR) as u64;
+                            Pending::Write(offset, torn.to_vec()).apply(&mut image);
+                        }
+                    }
+                }
+            }
+        }
+        image
     }
 
     /// Blocks of a write that take up space for the first time.
@@ -258,54 +314,79 @@ fn cut(off: bool) -> io::Result<()> {
     if off { Err(io::Error::other("the power went")) } else { Ok(()) }
 }
 
-impl BlockFile for FaultDisk {
+impl Disk for FaultDisk {
+    fn tables(&self) -> Arc<dyn BlockFile> {
+        Arc::new(FaultFile(self.clone(), 0))
+    }
+
+    fn journal(&self) -> Arc<dyn BlockFile> {
+        Arc::new(FaultFile(self.clone(), 1))
+    }
+}
+
+impl BlockFile for FaultFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.lock().now.len() as u64)
+        Ok(self.0.lock().files[self.1].now.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let state = self.lock();
+        let state = self.0.lock();
+        if state.fail_journal_reads && self.1 == 1 {
+            return Err(io::Error::other("EIO on read"));
+        }
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let end = offset.saturating_add(out.len());
-        let bytes = state.now.get(offset..end);
-        out.copy_from_slice(bytes.ok_or_else(|| io::Error::other("read past the end"))?);
+        let bytes = state.files[self.1].now.get(offset..end);
+        out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let off = state.operate()?;
         if state.fail_writes {
             return Err(io::Error::other("EIO on write"));
         }
-        let new = state.new_blocks(offset, bytes.len());
+        let new = state.files[self.1].new_blocks(offset, bytes.len());
         let needed = (new.len() * BLOCK) as u64;
         if state.cap.is_some_and(|cap| needed > 0 && state.taken_bytes() + needed > cap) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        state.put(Pending::Write(offset, bytes.to_vec()));
-        new.into_iter().for_each(|block| state.taken[block] = true);
+        state.files[self.1].put(Pending::Write(offset, bytes.to_vec()));
+        new.into_iter().for_each(|block| state.files[self.1].taken[block] = true);
         cut(off)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let off = state.operate()?;
-        state.put(Pending::Len(len));
+        state.files[self.1].put(Pending::Len(len));
+        cut(off)
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
+        let mut state = self.0.lock();
+        let off = state.operate()?;
+        let file = &mut state.files[self.1];
+        let (first, end) = (offset as usize, file.now.len().min((offset + len) as usize));
+        if first < end {
+            file.put(Pending::Write(offset, vec![0; end - first]));
+            file.taken[first.div_ceil(BLOCK)..end / BLOCK].fill(false);
+        }
         cut(off)
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         cut(state.operate()?)?;
         // What is written while the sync runs is not covered by it.
-        let covered = state.pending.len();
+        let covered = state.files[self.1].pending.len();
         state.syncs_held += 1;
         if state.hold_sync {
-            self.shared.changed.notify_all();
+            self.0.shared.changed.notify_all();
         }
         while state.hold_sync && !state.power_is_off {
-            state = self.shared.changed.wait(state).unwrap();
+            state = self.0.shared.changed.wait(state).unwrap();
         }
         state.syncs_held -= 1;
         cut(state.power_is_off)?;
@@ -313,13 +394,13 @@ impl BlockFile for FaultDisk {
             return Err(io::Error::other("EIO on fsync"));
         }
         state.syncs += 1;
-        let covered: Vec<_> = state.pending.drain(..covered).collect();
-        covered.iter().for_each(|pending| pending.apply(&mut state.durable));
+        let covered: Vec<_> = state.files[self.1].pending.drain(..covered).collect();
+        covered.iter().for_each(|pending| pending.apply(&mut state.files[self.1].durable));
         Ok(())
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let state = self.lock();
+        let state = self.0.lock();
         Ok(state.cap.map_or(1 << 50, |cap| cap.saturating_sub(state.taken_bytes())))
     }
 }

@@ -1,6 +1,6 @@
 //! A whole node in this process, on a disk that can lose its power and a clock that is moved.
 
-use super::fault_disk::FaultDisk;
+use super::fault_disk::{FaultDisk, SMALL_STORE};
 use super::memory_net::MemoryNet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -76,5 +76,7 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<HandClock>) -> Node {
         peer_tls: true,
         before_listening: None,
     };
-    Node::start(parts, Settings::default()).await.expect("the node starts")
+    let mut settings = Settings::default();
+    settings.store.segment_bytes = SMALL_STORE.segment_bytes / 4;
+    Node::start(parts, settings).await.expect("the node starts")
 }

@@ -1,17 +1,32 @@
-//! Finds the rows of a store in its file, so that tests can damage them.
+//! Finds the rows of a store in its files, so that tests can damage them.
 
-use super::fault_disk::FaultDisk;
+use super::fault_disk::{FaultDisk, SMALL_STORE, files_of, image_of};
 use std::ops::Bound;
+use std::path::Path;
 use std::sync::Arc;
-use tertulia::store::{Row, Store, Table};
+use tertulia::store::{FileDisk, Row, Store, Table};
 
 /// How many rows of a table are candidates for damage.
 const ROWS_LOOKED_AT: usize = 1_000;
 
+/// The image of the store in a folder.
+pub fn read_store(folder: &Path) -> Vec<u8> {
+    let [tables, journal] = FileDisk::FILES.map(|name| std::fs::read(folder.join(name)).unwrap());
+    image_of([&tables, &journal])
+}
+
+/// Puts an image into a folder, in the place of the store that may be there.
+pub fn write_store(folder: &Path, image: &[u8]) {
+    std::fs::create_dir_all(folder).unwrap();
+    for (name, bytes) in FileDisk::FILES.iter().zip(files_of(image)) {
+        std::fs::write(folder.join(name), bytes).unwrap();
+    }
+}
+
 /// The first whole rows of a table, each as it lies in the file; none if the store does not open.
 pub fn stored_rows(image: &[u8], table: Table) -> Vec<Vec<u8>> {
     let copy = Arc::new(FaultDisk::with_image(image.to_vec()));
-    let Ok(store) = Store::open(copy, 1 << 20) else { return Vec::new() };
+    let Ok(store) = Store::open(copy, &SMALL_STORE) else { return Vec::new() };
     let rows = store.scan(table, Bound::Unbounded, Bound::Unbounded, ROWS_LOOKED_AT);
     let whole = |(key, row): (Vec<u8>, Result<Row, _>)| Some(stored(&key, &row.ok()?));
     rows.unwrap_or_default().into_iter().filter_map(whole).collect()

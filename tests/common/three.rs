@@ -4,7 +4,7 @@
 //! Sends, receives and settlements return only when each replica has got its request or missed it for good.
 //! So the links alone decide what a replica knows, and the order in which threads run does not.
 
-use super::fault_disk::FaultDisk;
+use super::fault_disk::{FaultDisk, SMALL_STORE};
 use super::memory_net::MemoryNet;
 use super::under_way::UnderWay;
 use bytes::Bytes;
@@ -376,7 +376,7 @@ impl Three {
         let (mut members, mut disks) = (Vec::new(), Vec::new());
         for node in nodes.clone() {
             let disk = FaultDisk::new();
-            let open = Store::open(Arc::new(disk.clone()), 1 << 20).unwrap();
+            let open = Store::open(Arc::new(disk.clone()), &SMALL_STORE).unwrap();
             let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| stamp()) };
             let store = open.start(&*spawn, options, 0);
             let registers = registers_of_one(node, &store);

@@ -2,7 +2,7 @@
 //! the processes.
 
 use super::eventually::eventually;
-use super::fault_disk::FaultDisk;
+use super::fault_disk::{FaultDisk, SMALL_STORE};
 use super::process::Ports;
 use futures_util::future::join_all;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -126,6 +126,7 @@ impl Cluster {
             .ports
             .address(at.unwrap_or_else(|| self.ports_used.fetch_add(1, Ordering::SeqCst)));
         let mut settings = Settings::default();
+        settings.store.segment_bytes = SMALL_STORE.segment_bytes;
         settings.http.listen = ANY_PORT;
         settings.cluster.listen = Some(own);
         settings.cluster.seeds = self.peers.iter().chain([&own]).map(ToString::to_string).collect();

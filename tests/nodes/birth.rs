@@ -1,7 +1,7 @@
 //! Whole nodes that form a cluster over mTLS and TCP, by their settings alone.
 #![allow(clippy::unwrap_used)]
 
-use super::common::fault_disk::FaultDisk;
+use super::common::fault_disk::{FaultDisk, SMALL_STORE};
 use super::common::one::{HERE, PASSWORD};
 use super::common::process::Ports;
 use serde_json::Value;
@@ -42,6 +42,7 @@ impl Places {
 
     fn settings(&self, at: usize) -> Settings {
         let mut settings = Settings::default();
+        settings.store.segment_bytes = SMALL_STORE.segment_bytes;
         settings.http.listen = self.http[at];
         settings.http.tls = false;
         settings.cluster.listen = Some(self.peers[at]);

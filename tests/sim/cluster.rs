@@ -179,6 +179,8 @@ impl Cluster {
         settings.auth.registration = RegistrationPolicy::Open;
         // The cache is so small that rows are read from the disk again, and damage is found.
         settings.store.cache_bytes = 1 << 16;
+        // A run passes many checkpoints.
+        settings.store.segment_bytes = [64 << 10, 256 << 10][at % 2];
         settings.cluster.zone = Zone::parse(&self.shared.zones.borrow()[at]).ok();
         let host = address(&self.machines[at].name);
         settings.http.advertise = Some(Advertise { host, port: HTTP_PORT });

@@ -26,7 +26,7 @@ impl Spawn for SimSpawn {
     }
 }
 
-/// Makes the store's writer as slow as the disk. It cannot wait within a commit without blocking the only
+/// Makes the store's writer and its checkpoints as slow as the disk. It cannot wait within a commit without blocking the only
 /// thread, so it waits before each one: what is submitted meanwhile goes into that commit.
 struct Slow {
     task: BoxFuture<'static, ()>,

@@ -460,7 +460,7 @@ mod tests {
     use crate::base::ids::{Boot, NodeId};
     use crate::crdt::dot::Dot;
     use crate::replication::replica::rows::{TAG, sizes_key};
-    use crate::store::{WriteClass, scratch, scratch_at};
+    use crate::store::{FileDisk, WriteClass, scratch, scratch_at};
 
     const STREAM: Generation = Generation([7; 16]);
 
@@ -511,21 +511,21 @@ mod tests {
 
     /// Five messages in a file, with a flipped bit at `behind` bytes after the start of each occurrence of
     /// `bytes`.
-    async fn damaged(bytes: &[u8], behind: usize) -> (tempfile::NamedTempFile, Store) {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let store = scratch_at(file.path());
+    async fn damaged(bytes: &[u8], behind: usize) -> (tempfile::TempDir, Store) {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, tables) = (scratch_at(folder.path()), folder.path().join(FileDisk::FILES[0]));
         let mut ops: Vec<RowOp> = (1..=5).map(message).collect();
         ops.push(put(Table::Streams, STREAM.0.to_vec(), BODY.to_vec()));
         write(&store, ops).await;
         store.close().await;
-        let mut image = std::fs::read(file.path()).unwrap();
+        let mut image = std::fs::read(&tables).unwrap();
         let places = (0..image.len()).filter(|at| image[*at..].starts_with(bytes));
         let places: Vec<usize> = places.collect();
         assert!(!places.is_empty());
         places.into_iter().for_each(|at| image[at + behind] ^= 0x40);
-        std::fs::write(file.path(), image).unwrap();
-        let store = scratch_at(file.path());
-        (file, store)
+        std::fs::write(tables, image).unwrap();
+        let store = scratch_at(folder.path());
+        (folder, store)
     }
 
     /// Deletes the stream; answers how many rows were asked for.

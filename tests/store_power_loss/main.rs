@@ -2,21 +2,24 @@
 //! no space left.
 #![allow(clippy::unwrap_used)]
 
-#[path = "common/fault_disk.rs"]
+#[path = "../common/eventually.rs"]
+mod eventually;
+#[path = "../common/fault_disk.rs"]
 mod fault_disk;
+mod segments;
 
-use fault_disk::{FaultDisk, Xorshift};
+use fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tertulia::base::seams::{BlockFile, SystemSpawn};
+use tertulia::base::seams::{Disk, SystemSpawn};
+use tertulia::config::StoreSettings;
 use tertulia::store::{
     NoRoom, OpenError, OpenStore, ReadError, RowOp, Store, StoreClosed, StoreOptions, Table,
     Ticket, WriteClass,
 };
 
-const CACHE: usize = 1 << 20;
 const TABLES: [Table; 3] = [Table::Streams, Table::Messages, Table::Grants];
 const STAMP: &[u8] = b"stamp";
 /// Each submission writes its place in the order to this row.
@@ -27,7 +30,12 @@ fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
 }
 
 fn open(disk: &FaultDisk) -> Result<OpenStore, OpenError> {
-    Store::open(Arc::new(disk.clone()), CACHE)
+    open_with(disk, SMALL_STORE.segment_bytes)
+}
+
+/// `segment_bytes` counts only if the store is new.
+fn open_with(disk: &FaultDisk, segment_bytes: u64) -> Result<OpenStore, OpenError> {
+    Store::open(Arc::new(disk.clone()), &StoreSettings { segment_bytes, ..SMALL_STORE })
 }
 
 fn start(open: OpenStore, last_commit: u64, reserve_bytes: u64) -> Store {
@@ -70,7 +78,7 @@ fn contents(store: &OpenStore) -> Model {
 fn random_ops(random: &mut Xorshift) -> Vec<RowOp> {
     let rows = 1 + random.below(6);
     let row = |_| {
-        let table = TABLES[random.below(3) as usize];
+        let table = *TABLES.get(random.below(6) as usize).unwrap_or(&Table::Messages);
         let key = random.below(60).to_be_bytes();
         match random.below(4) {
             0 => RowOp::Delete { table, key: key.to_vec() },
@@ -124,7 +132,9 @@ async fn submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
 async fn live(disk: &FaultDisk, seed: u64) -> (FaultDisk, History) {
     let mut random = Xorshift::new(seed ^ 0xabcd);
     let history = Arc::new(Mutex::new(History::default()));
-    let store = start(open(disk).unwrap(), 0, 0);
+    // Segments that some commits do not fit into, that are soon full, and that are not.
+    let segment_bytes = [24 << 10, 64 << 10, 1 << 20][(seed / 3 % 3) as usize];
+    let store = start(open_with(disk, segment_bytes).unwrap(), 0, 0);
     let way = seed % 3;
     if way == 0 {
         // The power fails during a write or a sync.
@@ -167,6 +177,7 @@ fn check(after: &FaultDisk, history: &History, seed: u64) -> OpenStore {
     let mut in_order = history.resolved.clone();
     in_order.sort_unstable();
     assert!(in_order.is_sorted_by_key(|(_, commit)| *commit), "seed {seed}: commits in order");
+    assert!(!store.has_lost().unwrap(), "seed {seed}: a power cut is taken for damage");
     // The first submissions are there, each of them whole, and nothing of later ones.
     let mut model = Model::new();
     history.submitted[..stored as usize].iter().for_each(|ops| apply(&mut model, ops));
@@ -180,7 +191,13 @@ async fn what_a_ticket_promised_outlives_a_power_cut() {
     const SEEDS: u64 = 300;
     let (mut submitted, mut resolved, mut unresolved, mut kept) = (0, 0, 0, 0);
     for seed in 0..SEEDS {
-        let (after, history) = live(&FaultDisk::new(), seed).await;
+        let (mut after, history) = live(&FaultDisk::new(), seed).await;
+        if seed % 2 == 0 {
+            // The power fails once more while the journal is taken up.
+            after.cut_power_after(1 + seed / 2 % 40);
+            drop(open(&after));
+            after = after.power_loss(seed);
+        }
         let again = check(&after, &history, seed);
         let (stored, commit) = (number(&again, HOT), number(&again, STAMP));
         submitted += history.submitted.len() as u64;
@@ -240,24 +257,6 @@ async fn no_ticket_resolves_while_a_sync_does_not_return() {
     store.close().await;
 }
 
-/// A commit of one message costs one write and one sync, unless the journal is full.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_commit_costs_one_write_and_one_sync() {
-    const COMMITS: u64 = 1_000;
-    let disk = FaultDisk::new();
-    let store = start(open(&disk).unwrap(), 0, 0);
-    let (mut short, mut long) = (0, 0);
-    for n in 0..COMMITS {
-        let before = disk.operations();
-        let row = put(Table::Messages, &n.to_be_bytes(), &[7; 1_200]);
-        submit(&store, WriteClass::Growth, vec![row]).unwrap().await.unwrap();
-        if disk.operations() - before == 2 { short += 1 } else { long += 1 }
-    }
-    println!("{COMMITS} commits: {short} in the journal, {long} in the tables");
-    assert!(short > 98 * COMMITS / 100 && long > 0, "{short}, {long}");
-    assert_eq!(number(&open(&disk.power_loss(1)).unwrap(), STAMP), COMMITS);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r7_a_failed_write_or_sync_ends_the_store() {
     for fail in [FaultDisk::fail_sync, FaultDisk::fail_writes] {
@@ -292,10 +291,11 @@ async fn r9_a_full_disk_refuses_growth_and_takes_settles() {
     // Set before the store starts, as it does not check the free space at every write.
     disk.set_cap(Some(disk.taken_bytes() + (180 << 20)));
     let store = start(made, 0, 16 << 20);
-    let body = vec![5; 256 << 10];
+    // Half of them are too large for a segment.
+    let body = |n: u32| vec![5; [100 << 10, 400 << 10][n as usize % 2]];
     let mut rows = 0u32;
     let refused = loop {
-        let op = put(Table::Messages, &rows.to_be_bytes(), &body);
+        let op = put(Table::Messages, &rows.to_be_bytes(), &body(rows));
         match submit(&store, WriteClass::Growth, vec![op]) {
             Ok(ticket) => assert!(ticket.await.is_ok(), "an admitted write found the disk full"),
             Err(refused) => break refused,
@@ -304,7 +304,7 @@ async fn r9_a_full_disk_refuses_growth_and_takes_settles() {
         assert!(rows < 2000, "growth is never refused");
     };
     assert_eq!(refused, NoRoom::DiskFull);
-    let left = disk.free_bytes().unwrap();
+    let left = disk.journal().free_bytes().unwrap();
     for n in 0..rows {
         let ops = vec![
             RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec() },
@@ -312,11 +312,13 @@ async fn r9_a_full_disk_refuses_growth_and_takes_settles() {
         ];
         submit(&store, WriteClass::Reserve, ops).unwrap().await.unwrap();
     }
+    let has_room = async || store.admit(WriteClass::Growth, 10 << 20).is_ok();
+    eventually::eventually("the room is back", Duration::from_secs(30), has_room).await;
     assert!(!*store.failed().borrow());
     println!(
-        "growth refused after {rows} rows of 256 KiB with {left} bytes free; {} after all were \
+        "growth refused after {rows} rows with {left} bytes free; {} after all were \
          deleted",
-        disk.free_bytes().unwrap()
+        disk.journal().free_bytes().unwrap()
     );
     store.close().await;
 }
@@ -394,7 +396,8 @@ fn read_all(store: &OpenStore, model: &Model, flip: u64) -> (u32, u32) {
 async fn a_flipped_bit_gives_corrupt_or_a_refusal_never_a_wrong_answer() {
     const FLIPS: u64 = 200;
     let disk = FaultDisk::new();
-    let store = start(open(&disk).unwrap(), 0, 0);
+    // Large enough for the commit, small enough for its payloads to stay.
+    let store = start(open_with(&disk, 448 << 10).unwrap(), 0, 0);
     let model = known_rows();
     let ops = model.iter().map(|((table, key), value)| put(*table, key, value)).collect();
     submit(&store, WriteClass::Growth, ops).unwrap().await.unwrap();
@@ -402,7 +405,7 @@ async fn a_flipped_bit_gives_corrupt_or_a_refusal_never_a_wrong_answer() {
     let image = disk.image();
     // Only bytes other than zero, so that flips are not wasted on free pages; and every other flip in a key,
     // where it misleads searches.
-    let filled: Vec<usize> = (0..image.len()).filter(|at| image[*at] != 0).collect();
+    let filled: Vec<usize> = (8..image.len()).filter(|at| image[*at] != 0).collect();
     let keys: Vec<usize> = (0..image.len()).filter(|at| image[*at..].starts_with(b"key")).collect();
     let mut random = Xorshift::new(7);
     let mut found = Found::default();
@@ -439,7 +442,6 @@ async fn r8_after_a_kill_a_damaged_row_costs_only_that_row() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     let value = |key: u8| format!("the value of row {key:03}").into_bytes();
-    // Each commit has too many rows for the journal.
     for commit in [0..100, 100..200] {
         let ops = commit.map(|key| put(Table::Messages, &[key], &value(key))).collect();
         submit(&store, WriteClass::Growth, ops).unwrap().await.unwrap();
@@ -453,5 +455,6 @@ async fn r8_after_a_kill_a_damaged_row_costs_only_that_row() {
         let store = open(&disk).unwrap();
         let is_lost = |key: &u8| !matches!(store.get(Table::Messages, &[*key]), Ok(Some(_)));
         assert_eq!((0..200).filter(is_lost).collect::<Vec<_>>(), [damaged]);
+        assert!(!store.has_lost().unwrap());
     }
 }

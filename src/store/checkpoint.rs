@@ -1,0 +1,254 @@
+//! Checkpoints: the changes of a segment go into the tables in one transaction, and the segment is closed.
+//!
+//! A message that was settled by then never reaches the tables. Payloads stay in the journal, and the tables point to
+//! them, as long as they fill a quarter of their segment; the rest of a sparser one moves into the tables. A segment
+//! without payloads is free once the checkpoint that says so is durable.
+
+use super::Table;
+use super::codec::{self, Extent, HEADER_BYTES};
+use super::database::{Rows, definition};
+use super::journal::{Journal, JournalPosition, SegmentNumber};
+use super::memtable::{Changes, RowValue, TableChanges};
+use super::mirror;
+use super::schema::{position_row, segment_row};
+use super::space::DiskRoom;
+use crate::base::limits::SPARSE_SEGMENTS_MAX;
+use redb::WriteTransaction;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Sparse segments that one checkpoint empties: one more than it adds.
+const EVACUATED_MAX: usize = 2;
+
+type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
+
+/// Which changes a checkpoint gets.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Checkpoint {
+    /// A commit that bypasses the journal, such as one too large for a segment. The tables lack nothing else.
+    Direct,
+    /// Those of the first open segment; the second one is being written.
+    SegmentEnd { next_record: u64, room: DiskRoom },
+    /// Those of both open segments, at a start.
+    Replay { next_record: u64 },
+}
+
+/// Bytes of messages that a checkpoint has taken out of the tables' file, and has put there.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct TableTurnover {
+    pub(super) removed_bytes: u64,
+    pub(super) added_bytes: u64,
+}
+
+/// The only writer of the tables. After an error its state is void, as the store is [R7].
+pub(super) struct Checkpointer {
+    /// As the tables have it.
+    pub(super) position: JournalPosition,
+    /// The closed segments, with the bytes to which the tables point.
+    live: BTreeMap<SegmentNumber, u64>,
+    /// Segments that were evacuated. One that is still live has a damaged pointer or index, and is not read again.
+    evacuated: BTreeSet<SegmentNumber>,
+    turnover: TableTurnover,
+}
+
+impl Checkpointer {
+    pub(super) fn new(position: JournalPosition, live: BTreeMap<SegmentNumber, u64>) -> Self {
+        Self { position, live, evacuated: BTreeSet::new(), turnover: TableTurnover::default() }
+    }
+
+    /// The segments that hold payloads, in order.
+    pub(super) fn closed(&self) -> impl Iterator<Item = SegmentNumber> {
+        self.live.keys().copied()
+    }
+
+    /// The segments that are open or hold payloads.
+    fn used(&self) -> BTreeSet<SegmentNumber> {
+        self.closed().chain(self.position.open).collect()
+    }
+
+    /// Makes changes durable in the tables, and gives the disk the segments back that become free.
+    pub(super) fn run(
+        &mut self,
+        rows: &Rows,
+        changes: &Changes,
+        kind: Checkpoint,
+    ) -> Result<TableTurnover, redb::Error> {
+        let (journal, before, used) = (&rows.journal, self.live.clone(), self.used());
+        let moving = match kind {
+            Checkpoint::SegmentEnd { room, .. } if room != DiskRoom::None => {
+                self.of_sparse_segments(rows)
+            }
+            _ => Vec::new(),
+        };
+        let staying = match kind {
+            Checkpoint::SegmentEnd { room: DiskRoom::InTables, .. } => BTreeSet::new(),
+            _ => dense_segments(journal, changes),
+        };
+        rows.commit(|transaction| {
+            // Before the changes, which may replace or remove these messages.
+            let mut messages = transaction.open_table(definition(Table::Messages))?;
+            for (key, extent) in moving {
+                self.move_payload(&mut messages, journal, &key, extent)?;
+            }
+            drop(messages);
+            for (table, rows) in changes {
+                self.put_rows(transaction, (journal, &staying), *table, rows)?;
+            }
+            self.live.retain(|_, bytes| *bytes > 0);
+            self.evacuated.retain(|segment| self.live.contains_key(segment));
+            self.advance(kind);
+            let all = before.keys().chain(self.live.keys());
+            let changed = all.filter(|segment| before.get(segment) != self.live.get(segment));
+            let own = changed.map(|segment| segment_row(*segment, self.live.get(segment).copied()));
+            mirror::put_rows(transaction, &own.chain([position_row(&self.position)]).collect())
+        })?;
+        if !used.is_subset(&self.used()) {
+            self.trim(journal)?;
+        }
+        metrics::gauge!("tertulia_journal_segments").set(self.used().len() as f64);
+        Ok(std::mem::take(&mut self.turnover))
+    }
+
+    /// Gives the disk the free segments back.
+    pub(super) fn trim(&self, journal: &Journal) -> std::io::Result<()> {
+        journal.trim(self.used().into_iter())
+    }
+
+    /// The messages of the emptiest segments, if too many are sparse.
+    fn of_sparse_segments(&mut self, rows: &Rows) -> Vec<(Vec<u8>, Extent)> {
+        let untried = self.live.iter().filter(|(segment, _)| !self.evacuated.contains(segment));
+        let sparse = untried.filter(|(_, bytes)| is_sparse(&rows.journal, **bytes));
+        let sparse: BTreeSet<_> = sparse.map(|(segment, bytes)| (*bytes, *segment)).collect();
+        let count = sparse.len().saturating_sub(SPARSE_SEGMENTS_MAX).min(EVACUATED_MAX);
+        let mut messages = Vec::new();
+        for (_, segment) in sparse.into_iter().take(count) {
+            self.evacuated.insert(segment);
+            // A segment that cannot be read stays until its messages are gone.
+            for record in rows.journal.records(segment, 0).unwrap_or_default() {
+                messages.extend(payloads_of(&record.changes).map(|(key, at)| (key.clone(), at)));
+            }
+        }
+        rows.pointing_to(messages)
+    }
+
+    /// Opens as many segments as the checkpoint closes: the first ones that are free.
+    fn advance(&mut self, kind: Checkpoint) {
+        let (next_record, stays) = match kind {
+            Checkpoint::Direct => return,
+            Checkpoint::SegmentEnd { next_record, .. } => {
+                (next_record, Some(self.position.open[1]))
+            }
+            Checkpoint::Replay { next_record } => (next_record, None),
+        };
+        let free =
+            (0..SegmentNumber::MAX).filter(|it| !self.live.contains_key(it) && Some(*it) != stays);
+        let mut open = stays.into_iter().chain(free);
+        self.position.open = [(); 2].map(|()| open.next().expect("no file has so many segments"));
+        self.position.next_record = next_record;
+    }
+
+    fn put_rows(
+        &mut self,
+        transaction: &WriteTransaction,
+        (journal, staying): (&Journal, &BTreeSet<SegmentNumber>),
+        table: Table,
+        rows: &TableChanges,
+    ) -> Result<(), redb::Error> {
+        if table == Table::Node {
+            return mirror::put_rows(transaction, rows);
+        }
+        let mut open = transaction.open_table(definition(table))?;
+        for (key, value) in rows {
+            match value {
+                Some(RowValue::InJournal(at)) if staying.contains(&journal.segment_of(*at)) => {
+                    self.put_pointer(&mut open, journal, key, *at)?;
+                }
+                Some(RowValue::InJournal(at)) => self.move_payload(&mut open, journal, key, *at)?,
+                Some(RowValue::Here(tag, bytes)) if table == Table::Messages => {
+                    let mut stored = vec![0; HEADER_BYTES + bytes.len()];
+                    codec::encode_into(&mut stored, key, *tag, bytes);
+                    self.put_message(&mut open, journal, key, Some(&stored))?;
+                }
+                None if table == Table::Messages => {
+                    self.put_message(&mut open, journal, key, None)?
+                }
+                Some(RowValue::Here(tag, bytes)) => {
+                    let mut stored = open.insert_reserve(&key[..], HEADER_BYTES + bytes.len())?;
+                    codec::encode_into(stored.as_mut(), key, *tag, bytes);
+                }
+                None => drop(open.remove(&key[..])?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies a payload into the tables as it is: a damaged one stays damaged. One that cannot be read stays where it is.
+    fn move_payload(
+        &mut self,
+        messages: &mut OpenTable,
+        journal: &Journal,
+        key: &[u8],
+        extent: Extent,
+    ) -> Result<(), redb::Error> {
+        match journal.payload(extent) {
+            Ok(stored) => self.put_message(messages, journal, key, Some(&stored)),
+            Err(_) => self.put_pointer(messages, journal, key, extent),
+        }
+    }
+
+    /// Has the row of a message point to its payload, which keeps the segment in use.
+    fn put_pointer(
+        &mut self,
+        messages: &mut OpenTable,
+        journal: &Journal,
+        key: &[u8],
+        extent: Extent,
+    ) -> Result<(), redb::Error> {
+        *self.live.entry(journal.segment_of(extent)).or_default() += u64::from(extent.len);
+        self.put_message(messages, journal, key, Some(&codec::pointer(key, extent)))
+    }
+
+    /// Writes or removes the row of a message, and counts what its old value has taken as free.
+    fn put_message(
+        &mut self,
+        messages: &mut OpenTable,
+        journal: &Journal,
+        key: &[u8],
+        stored: Option<&[u8]>,
+    ) -> Result<(), redb::Error> {
+        self.turnover.added_bytes += stored.map_or(0, |stored| stored.len() as u64);
+        let old = match stored {
+            Some(stored) => messages.insert(key, stored)?,
+            None => messages.remove(key)?,
+        };
+        let Some(old) = old else { return Ok(()) };
+        self.turnover.removed_bytes += old.value().len() as u64;
+        if let Some(extent) = codec::extent_in(key, old.value())
+            && let Some(live) = self.live.get_mut(&journal.segment_of(extent))
+        {
+            *live = live.saturating_sub(extent.len.into());
+        }
+        Ok(())
+    }
+}
+
+fn is_sparse(journal: &Journal, live_bytes: u64) -> bool {
+    live_bytes < journal.segment_bytes / 4
+}
+
+/// The segments in which the payloads of some changes stay.
+fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumber> {
+    let mut bytes = BTreeMap::<SegmentNumber, u64>::new();
+    for (_, extent) in payloads_of(changes) {
+        *bytes.entry(journal.segment_of(extent)).or_default() += u64::from(extent.len);
+    }
+    bytes.retain(|_, bytes| !is_sparse(journal, *bytes));
+    bytes.into_keys().collect()
+}
+
+/// The messages that some changes put into the journal.
+fn payloads_of(changes: &Changes) -> impl Iterator<Item = (&Vec<u8>, Extent)> {
+    changes.get(&Table::Messages).into_iter().flatten().filter_map(|(key, value)| match value {
+        Some(RowValue::InJournal(extent)) => Some((key, *extent)),
+        _ => None,
+    })
+}

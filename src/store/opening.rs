@@ -1,0 +1,132 @@
+//! Opening a store: the tables, the node's own rows, and what the journal has beyond the tables.
+
+use super::checkpoint::{Checkpoint, Checkpointer};
+use super::codec::{self, SoundValue};
+use super::database::{Rows, begin_durable, open_error, panic_text};
+use super::disk::{Backend, GuardedFile};
+use super::journal::{Journal, Unapplied};
+use super::memtable::{RowValue, TableChanges};
+use super::mirror::{self, RowCopy};
+use super::schema::{
+    LOST_KEY, own_row, read_journal_rows, restart_unfinished_birth, settle_tables,
+};
+use super::{OpenError, Table};
+use crate::base::seams::Disk;
+use crate::config::StoreSettings;
+use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Opens the files, or makes a new store of empty ones. When it returns, the tables lack nothing of the journal.
+pub(super) fn open(
+    disk: &dyn Disk,
+    settings: &StoreSettings,
+) -> Result<(Rows, Checkpointer), OpenError> {
+    let [tables, journal] = GuardedFile::both(disk);
+    restart_unfinished_birth(&tables)?;
+    // A process that was killed may have left a checkpoint unsynced, whose free segments this one will overwrite.
+    tables.sync()?;
+    let open = || {
+        let mut builder = Database::builder();
+        builder.set_cache_size(settings.cache_bytes);
+        let database = builder.create_with_backend(Backend(tables)).map_err(open_error)?;
+        settle_tables(&database, &journal, settings.segment_bytes)?;
+        let (own, was_damaged) = mend_own_rows(&database)?;
+        let (position, live) = read_journal_rows(&own)?;
+        let journal = Journal::open(journal, &position)?
+            .ok_or(OpenError::Incomplete("its journal is missing, or is that of another store"))?;
+        let (rows, mut checkpointer) =
+            (Rows::new(database, journal, was_damaged), Checkpointer::new(position, live));
+        catch_up(&rows, &mut checkpointer).map_err(open_error)?;
+        // The last process may have ended between a checkpoint and its trim.
+        checkpointer.trim(&rows.journal)?;
+        Ok((rows, checkpointer))
+    };
+    catch_unwind(AssertUnwindSafe(open))
+        .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))
+}
+
+/// Puts into the tables what they lack of the journal.
+fn catch_up(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), redb::Error> {
+    let Unapplied { mut changes, next_record, is_some_lost } =
+        rows.journal.replay(&checkpointer.position)?;
+    let records = next_record - checkpointer.position.next_record;
+    if records == 0 {
+        return Ok(());
+    }
+    tracing::info!(records, "the store takes up what is in its journal");
+    if is_some_lost {
+        tracing::error!("a write in the journal is damaged: nobody knows what it changed");
+        changes.entry(Table::Node).or_default().extend([own_row(LOST_KEY, Vec::new())]);
+    }
+    // A process that was killed may have written its last record without an fsync.
+    rows.journal.file.sync()?;
+    checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
+}
+
+/// One copy of the node's own rows. A row that is damaged has no value; `None`: more than rows is damaged.
+fn own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChanges>, OpenError> {
+    let read = || -> Result<Option<TableChanges>, redb::Error> {
+        let table = database.begin_read()?.open_table(copy.definition(Table::Node))?;
+        let (mut rows, mut last) = (TableChanges::new(), None);
+        for entry in table.iter()? {
+            let (key, stored) = entry?;
+            let value = match codec::parse(key.value(), stored.value()) {
+                Some(SoundValue::Here(tag, bytes)) => {
+                    Some(RowValue::Here(copy.tag(tag), bytes.to_vec()))
+                }
+                _ => None,
+            };
+            let key = key.value().to_vec();
+            if value.is_some() && last.replace(key.clone()).is_some_and(|last| key <= last) {
+                return Ok(None);
+            }
+            // A damaged key may be that of a sound row.
+            let known = rows.entry(key).or_default();
+            *known = value.or(known.take());
+        }
+        Ok((rows.len() as u64 == table.len()?).then_some(rows))
+    };
+    match catch_unwind(AssertUnwindSafe(read)) {
+        Ok(Err(redb::Error::Io(error))) => Err(error.into()),
+        read => Ok(read.ok().and_then(Result::ok).flatten()),
+    }
+}
+
+/// The node's own rows, and whether a copy of them was damaged. That copy is written anew from the whole one.
+///
+/// A damaged key would mislead later writes, so the table is replaced. The old one is only renamed: removing it
+/// would free the pages that it points to, and a damaged pointer may lead into another table.
+fn mend_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenError> {
+    let is_whole = |rows: &TableChanges| rows.values().all(Option::is_some);
+    let copies = (own_rows(database, RowCopy::Table)?, own_rows(database, RowCopy::Mirror)?);
+    let (damaged, rows) = match copies {
+        (Some(rows), Some(other)) if is_whole(&rows) && is_whole(&other) => {
+            return Ok((rows, false));
+        }
+        (Some(rows), _) if is_whole(&rows) => (RowCopy::Mirror, rows),
+        (_, Some(rows)) if is_whole(&rows) => (RowCopy::Table, rows),
+        (Some(rows), Some(other)) => return sound_in_either(rows, other).map(|rows| (rows, true)),
+        _ => return Err(OpenError::Damaged(BOTH_DAMAGED.to_owned())),
+    };
+    tracing::warn!("a row about this node is damaged on this disk, and is mended from its copy");
+    let mend = || -> Result<(), redb::Error> {
+        let transaction = begin_durable(database)?;
+        let aside = format!("damaged_{}", transaction.list_tables()?.count());
+        let aside = TableDefinition::<&[u8], &[u8]>::new(&aside);
+        transaction.rename_table(damaged.definition(Table::Node), aside)?;
+        mirror::put_rows(&transaction, &rows)?;
+        Ok(transaction.commit()?)
+    };
+    mend().map(|()| (rows, true)).map_err(open_error)
+}
+
+const BOTH_DAMAGED: &str = "both copies of the rows about this node are damaged";
+
+/// The rows of two damaged copies, if each row is sound in one of them. A segment whose row is lost would count as
+/// free, and be overwritten.
+fn sound_in_either(mut rows: TableChanges, other: TableChanges) -> Result<TableChanges, OpenError> {
+    let count = rows.len();
+    rows.retain(|_, value| value.is_some());
+    rows.extend(other.into_iter().filter(|(_, value)| value.is_some()));
+    Some(rows).filter(|rows| rows.len() == count).ok_or(OpenError::Damaged(BOTH_DAMAGED.to_owned()))
+}
