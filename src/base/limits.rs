@@ -377,6 +377,10 @@ pub const COMPARE_SLOTS_PERIOD: Duration = Duration::from_secs(5);
 pub const SLOT_STREAMS_MAX: usize = 65_536;
 /// Messages that a peer is sent in one answer.
 pub const PULL_MESSAGES_MAX: usize = 512;
+/// Messages of several sends or settlements that are decided together. Metric `tertulia_gathered_requests_total`.
+pub const GATHERED_MESSAGES_MAX: usize = 256;
+/// Time for which a batch of them that is not decided yet keeps the next one waiting.
+pub const GATHERING_TIME: Duration = Duration::from_millis(50);
 /// Messages of several sends that go to a replica in one call; those of one send always fit.
 pub const CARRIED_MESSAGES_MAX: usize = 512;
 /// Bytes of messages of several sends that go to a replica in one call.

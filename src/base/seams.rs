@@ -140,6 +140,13 @@ pub async fn blocking<T: Send + 'static>(
     result.await.expect("blocking work ends with a result")
 }
 
+/// Starts a task from a destructor, which may run after the runtime has ended: the task is dropped then.
+pub fn task_from_drop(spawn: &dyn Spawn, task: BoxFuture<'static, ()>) {
+    if tokio::runtime::Handle::try_current().is_ok() {
+        spawn.task(task);
+    }
+}
+
 /// Runs `work` over so many bytes. If they are many, another thread takes over the runtime's other tasks
 /// meanwhile. A runtime of one thread, such as a simulation's, just runs it.
 pub fn long_work<T>(bytes: usize, work: impl FnOnce() -> T) -> T {

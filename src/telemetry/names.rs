@@ -166,6 +166,8 @@ pub const METRICS: &[Metric] = &[
         "Nodes that gossip knows of: alive, or remembered."),
     metric("tertulia_gossip_refused_total", Counter, Count, &[],
         "Datagrams thrown away: of strangers, repeated, bent, or not to be put together."),
+    metric("tertulia_gathered_requests_total", Counter, Count, &[],
+        "Sends and settlements that were decided together with an earlier one, and needed no quorum of their own."),
     metric("tertulia_commits_total", Counter, Count, &[],
         "Commits of the store."),
     metric("tertulia_commit_rows", Histogram, Count, &[],

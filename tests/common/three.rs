@@ -789,6 +789,13 @@ impl Three {
         self.finished(operations.store(&stream.anew(), &sender, vec![message], all)).await.remove(0)
     }
 
+    /// Sends a message as another user. It does not wait for the replicas beyond a majority.
+    pub async fn send_by(&self, user: u8, message: Outgoing) -> Stored {
+        let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
+        let Member { operations, stream, .. } = &self.0.members[0];
+        operations.store(&stream.anew(), &sender, vec![message], false).await.remove(0)
+    }
+
     pub async fn send_all_at(&self, node: usize, messages: Vec<Outgoing>) {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];

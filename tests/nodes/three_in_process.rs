@@ -9,6 +9,7 @@ mod contents;
 mod damaged;
 mod deaths;
 mod gate;
+mod gathering;
 mod membership;
 mod numbers;
 mod purges;

@@ -3,6 +3,8 @@
 
 pub mod browse;
 pub(super) mod failure_reasons;
+mod gathered;
+mod gathering;
 pub(super) mod hand_back;
 mod hand_on;
 pub(super) mod keyed_receive;
@@ -24,6 +26,8 @@ use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
 use crate::base::limits::LARGE_READS_BYTES_MAX;
+use gathered::{GatheredSend, GatheredSettlement};
+use gathering::Gatherer;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -34,6 +38,8 @@ pub struct Operations {
     repairer: Arc<Repairer>,
     /// A permit for each byte of large messages that may be on its way from the disk.
     large_reads: Arc<Semaphore>,
+    sends: Arc<Gatherer<GatheredSend>>,
+    settlements: Arc<Gatherer<GatheredSettlement>>,
 }
 
 impl Operations {
@@ -43,6 +49,8 @@ impl Operations {
             replica: coordinator.replica().clone(),
             repairer: repairer.clone(),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_BYTES_MAX)),
+            sends: Gatherer::new(coordinator.replica().spawn().clone()),
+            settlements: Gatherer::new(coordinator.replica().spawn().clone()),
         })
     }
 }

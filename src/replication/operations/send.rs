@@ -1,6 +1,7 @@
 //! Sending: numbers messages, encrypts them, and stores them at a majority.
 
 use super::Operations;
+use super::gathered::{GatheredSend, is_short};
 use super::store_votes::Sent;
 use crate::base::clock::Clock;
 use crate::base::hlc::Hlc;
@@ -115,7 +116,7 @@ impl Operations {
     /// `all_copies` it waits up to 5 s for the others too; never an error once a majority has it.
     /// One outcome per message, in order.
     pub async fn store(
-        &self,
+        self: &Arc<Self>,
         stream: &StreamRef,
         sender: &Sender,
         messages: Vec<Outgoing>,
@@ -132,7 +133,7 @@ impl Operations {
             false => self.coordinator.to_replica(stream),
         };
         if let Route::There(nodes) = route {
-            match self.hand_on_store(nodes, stream, sender, &messages, all_copies).await {
+            match Box::pin(self.hand_on_store(nodes, stream, sender, &messages, all_copies)).await {
                 Ok(stored) => return stored,
                 // Their copies may be damaged, or their disks full: this replica takes over.
                 Err(_)
@@ -145,13 +146,35 @@ impl Operations {
     }
 
     pub(in crate::replication) async fn store_here(
-        &self,
+        self: &Arc<Self>,
         stream: &StreamRef,
         sender: &Sender,
         messages: Vec<Outgoing>,
         all_copies: bool,
     ) -> Vec<Stored> {
-        match self.store_together(stream, sender, &messages, all_copies).await {
+        let (operations, count) = (self.clone(), messages.len());
+        let send =
+            GatheredSend { operations, stream: stream.clone(), sender: sender.clone(), messages };
+        // Near `max_bytes` another replica would refuse a whole batch for the sake of one message.
+        let is_bounded =
+            self.replica.bounds(stream.generation).is_some_and(|(_, it)| it.bytes_max > 0);
+        if all_copies || is_bounded || !is_short(&send) {
+            // Boxed: all sends would carry the size of this future.
+            return Box::pin(self.store_alone(stream, sender, &send.messages, all_copies)).await;
+        }
+        self.sends.decide(send).await.unwrap_or_else(|| vec![Stored::Unknown; count])
+    }
+
+    /// Stores the messages of one send, with no other's.
+    pub(super) async fn store_alone(
+        &self,
+        stream: &StreamRef,
+        sender: &Sender,
+        messages: &[Outgoing],
+        all_copies: bool,
+    ) -> Vec<Stored> {
+        let messages: Vec<_> = messages.iter().map(|message| (sender, message)).collect();
+        match self.store_together(stream, &messages, all_copies).await {
             Ok(stored) => stored,
             // One by one: a message that is known already, or small enough, is not refused with the others.
             Err(ReplicaRefusal::Full | ReplicaRefusal::TooManyKeys) if messages.len() > 1 => {
@@ -159,7 +182,7 @@ impl Operations {
                 for message in messages.chunks(1) {
                     let alone = match stream.deadline.left().is_zero() {
                         true => Err(ReplicaRefusal::Overloaded),
-                        false => self.store_together(stream, sender, message, all_copies).await,
+                        false => self.store_together(stream, message, all_copies).await,
                     };
                     each.extend(alone.unwrap_or_else(|why| vec![Stored::NotStored(why)]));
                 }
@@ -171,15 +194,14 @@ impl Operations {
 
     /// # Errors
     /// Why this replica takes none of them.
-    async fn store_together(
+    pub(super) async fn store_together(
         &self,
         stream: &StreamRef,
-        sender: &Sender,
-        messages: &[Outgoing],
+        messages: &[(&Sender, &Outgoing)],
         all_copies: bool,
     ) -> Result<Vec<Stored>, ReplicaRefusal> {
         for _ in 0..SETS_MAX {
-            match self.originate(stream, sender, messages).await {
+            match self.originate(stream, messages).await {
                 // The subscriptions have changed: filters are evaluated anew.
                 Err(ReplicaRefusal::StaleSet) => {}
                 Err(refusal) => return Err(refusal),
@@ -208,8 +230,7 @@ impl Operations {
     async fn originate(
         &self,
         stream: &StreamRef,
-        sender: &Sender,
-        messages: &[Outgoing],
+        sent: &[(&Sender, &Outgoing)],
     ) -> Result<
         (
             Arc<Request>,
@@ -219,8 +240,9 @@ impl Operations {
         ReplicaRefusal,
     > {
         let replica = &self.replica;
+        let messages: Vec<&Outgoing> = sent.iter().map(|(_, message)| *message).collect();
         let cell = replica.cell(stream.generation).await?;
-        if messages.iter().any(Outgoing::has_mark) && !cell.has_room_for_marks() {
+        if messages.iter().any(|message| message.has_mark()) && !cell.has_room_for_marks() {
             return Err(ReplicaRefusal::TooManyMarks);
         }
         let is_topic =
@@ -230,13 +252,13 @@ impl Operations {
             return Err(ReplicaRefusal::Overloaded);
         }
         let (set_version, matched) = match is_topic.then(|| cell.routes()) {
-            Some(routes) => (routes.set().version, readers_of(&routes, messages).await),
+            Some(routes) => (routes.set().version, readers_of(&routes, &messages).await),
             None => (0, vec![Vec::new(); messages.len()]),
         };
         let plain: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plain.iter().map(|p| p.len() + ROW_BYTES).sum();
         // The key of a publish that reaches nobody is not remembered: a repeat may find a subscription.
-        let named = |(message, matched): (&Outgoing, &Vec<SubscriptionId>)| {
+        let named = |(message, matched): (&&Outgoing, &Vec<SubscriptionId>)| {
             let is_wanted = !is_topic || !matched.is_empty();
             message.named.filter(|dot| is_wanted || cell.decide(|state| state.is_known(*dot)))
         };
@@ -245,7 +267,7 @@ impl Operations {
         let (op, votes, ticket) = long_work(bytes, || {
             replica.originate(&cell, stream.header(), admission, &dots, |i, dot, hlc| {
                 let matched = matched[i].clone();
-                let header = self.head(stream, sender, &messages[i], &plain[i], (dot, hlc));
+                let header = self.head(stream, sent[i].0, messages[i], &plain[i], (dot, hlc));
                 self.seal_message(
                     stream,
                     (Header { matched, set_version, ..header }, None),
@@ -434,7 +456,7 @@ impl Operations {
 }
 
 /// For each message of a topic, the subscriptions that get it.
-async fn readers_of(routes: &Routes, messages: &[Outgoing]) -> Vec<Vec<SubscriptionId>> {
+async fn readers_of(routes: &Routes, messages: &[&Outgoing]) -> Vec<Vec<SubscriptionId>> {
     let mut matched =
         routes.matched(messages.iter().map(|message| &message.content).collect()).await;
     for (readers, message) in matched.iter_mut().zip(messages) {

@@ -1,6 +1,7 @@
 //! Settling: what became of leased messages, recorded at a majority.
 
 use super::Operations;
+use super::gathered::{GatheredSettlement, is_short};
 use crate::base::ids::SubscriptionId;
 use crate::protocol::op::{
     Answer, QuorumOutcome, Reasons, ReplicaRefusal, Request, SettleItem, SettleOp, SettleVote,
@@ -22,6 +23,9 @@ pub enum Settled {
     /// It may or may not be recorded; repeating it is safe.
     Unknown,
 }
+
+/// Called while a round goes on, with the outcomes that are certain by now, by the items' positions.
+type Meanwhile<'a> = dyn FnMut(&dyn Fn(usize) -> Option<Settled>) + Send + 'a;
 
 impl Operations {
     /// Settles, extends, releases. `late`: the leases are over as far as the holder can tell, so
@@ -50,16 +54,24 @@ impl Operations {
         let stream = &*renewed;
         let alone = stream.view.replicas().len() == 1;
         if !late || alone {
-            return self.settle_round(stream, reader, items, Some(reasons)).await;
+            let (operations, count) = (self.clone(), items.len());
+            let it =
+                GatheredSettlement { operations, stream: stream.clone(), reader, items, reasons };
+            if is_short(&it) {
+                return self.settlements.decide(it).await.unwrap_or(vec![Settled::Unknown; count]);
+            }
+            return self
+                .settle_round(stream, reader, it.items, Some(it.reasons), &mut |_| {})
+                .await;
         }
-        let checked = self.settle_round(stream, reader, items.clone(), None).await;
+        let checked = self.settle_round(stream, reader, items.clone(), None, &mut |_| {}).await;
         let open: Vec<SettleItem> = items
             .iter()
             .zip(&checked)
             .filter(|(_, checked)| **checked != Settled::Lost)
             .map(|(item, _)| *item)
             .collect();
-        let settled = self.settle_round(stream, reader, open, Some(reasons)).await;
+        let settled = self.settle_round(stream, reader, open, Some(reasons), &mut |_| {}).await;
         let mut settled = settled.into_iter();
         let merge = |checked| match checked {
             Settled::Lost => Settled::Lost,
@@ -70,12 +82,13 @@ impl Operations {
 
     /// One round at the replicas. With `None` as reasons they only answer how they would vote, and write
     /// nothing.
-    async fn settle_round(
+    pub(super) async fn settle_round(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
         items: Vec<SettleItem>,
         reasons: Option<Reasons>,
+        meanwhile: &mut Meanwhile<'_>,
     ) -> Vec<Settled> {
         let check_only = reasons.is_none();
         if items.is_empty() {
@@ -117,7 +130,15 @@ impl Operations {
                     }
                 }
                 let certain = |t: &Tally| t.outcome().is_some() || (check_only && t.refused());
-                tallies.iter().all(certain)
+                let is_over = tallies.iter().all(certain);
+                if !is_over {
+                    meanwhile(&|i| {
+                        let settled =
+                            || verdict(&tallies[i], against[i].reached(), refusal, check_only);
+                        certain(&tallies[i]).then(settled)
+                    });
+                }
+                is_over
             })
             .await;
         let verdict = |(tally, against): (&Tally, &Tally)| {
