@@ -1,5 +1,6 @@
 //! Values as bytes, for whatever lies on a disk or goes over the wire thousands of times a second.
 
+use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
 /// A value in postcard, written into a buffer with `room` bytes reserved: a buffer that has to grow for
@@ -9,5 +10,29 @@ use serde::Serialize;
 /// When the value has a part that postcard refuses: a sequence of unknown length.
 #[must_use]
 pub fn encode<T: Serialize + ?Sized>(value: &T, room: usize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(room)).expect("the value has a known length")
+    postcard::serialize_with_flavor(value, EncodedBytes(Vec::with_capacity(room)))
+        .expect("the value has a known length")
+}
+
+/// The buffer of [`encode`]. That of `postcard::to_extend` takes a payload byte by byte.
+struct EncodedBytes(Vec<u8>);
+
+impl Flavor for EncodedBytes {
+    type Output = Vec<u8>;
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<Vec<u8>> {
+        Ok(self.0)
+    }
 }
