@@ -55,8 +55,8 @@ impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for J
         if json == Some(false) {
             return Err(unsupported().into());
         }
-        // Boxed: the futures around it would each be larger by it, and are moved.
-        let bytes = Box::pin(body.take()?.into_bytes_limit(here.app.max_body_bytes)).await?;
+        // The middleware has read it, within its bounds.
+        let bytes = body.take()?.into_bytes().await?;
         if json.is_none() && !bytes.is_empty() {
             return Err(unsupported().into());
         }

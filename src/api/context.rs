@@ -10,7 +10,6 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// What is known of a request before its handler runs.
@@ -127,40 +126,29 @@ impl<'a> FromRequest<'a> for Here {
     }
 }
 
-/// When an answer is due [R54]: moved while a body arrives and by a wait for messages.
-pub struct AnswerDeadline {
-    at: Mutex<Instant>,
-    moved: Notify,
-}
+/// When an answer is due [R54]. The operation's time begins when the body is here; a wait for messages adds to it.
+pub struct AnswerDeadline(Mutex<Instant>);
 
 impl Default for AnswerDeadline {
-    /// The client's line decides how long a body takes: the operation's own time begins when it is
-    /// here, with [`AnswerDeadline::set`].
     fn default() -> Self {
-        let at = Instant::now() + limits::BODY_TIME + limits::OPERATION_TIME;
-        Self { at: Mutex::new(at), moved: Notify::new() }
+        Self(Mutex::new(Instant::now()))
     }
 }
 
 impl AnswerDeadline {
-    /// Grants this long from now.
+    /// Grants this long from now. Once [`Self::passed`] is waited for, the time can only be made longer.
     pub fn set(&self, from_now: Duration) {
-        *self.at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + from_now;
-        self.moved.notify_one();
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + from_now;
     }
 
     /// Returns when the time is over.
     pub async fn passed(&self) {
-        loop {
-            let at = self.at();
-            tokio::select! {
-                () = tokio::time::sleep_until(at) => if self.at() == at { return },
-                () = self.moved.notified() => {}
-            }
+        while self.at() > Instant::now() {
+            tokio::time::sleep_until(self.at()).await;
         }
     }
 
     fn at(&self) -> Instant {
-        *self.at.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,10 +3,11 @@ use super::*;
 use crate::base::clock::SystemClock;
 use crate::base::limits;
 use crate::base::rng::SystemRng;
-use httpd::refusal::HeadRefused;
-use poem::Request;
+use crate::httpd::refusal::HeadRefused;
 use poem::http::{Method, StatusCode};
+use poem::{Endpoint as _, Request, Response};
 use serde_json::Value;
+use tokio::sync::oneshot;
 
 /// A broker for tests that send it no requests.
 fn broker() -> Arc<Broker> {
@@ -247,16 +248,9 @@ where
     F: Fn(Request) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = poem::Result<Response>> + Send + 'static,
 {
-    let (work, api) = (Arc::new(work), api(Readiness::Ready));
+    let api = api(Readiness::Ready);
     TOKEN.set(session_at(&api.broker, "ana").await);
-    endpoint_behind(api, |_| {
-        poem::endpoint::make(move |request| {
-            let work = work.clone();
-            async move { work(request).await }
-        })
-        .map_to_response()
-        .boxed()
-    })
+    endpoint_with(api, Box::new(move |request, _| Box::pin(work(request))))
 }
 
 /// Registers a user, and returns the value of an `Authorization` header with a session of it.
@@ -321,6 +315,29 @@ async fn a_write_whose_time_is_over_is_unknown() {
 }
 
 #[tokio::test]
+async fn a_write_goes_on_when_its_client_leaves_and_a_receive_does_not() {
+    for (path, goes_on) in [("/v1/queues/a/messages", true), ("/v1/queues/a/leases", false)] {
+        let (begun, mut has_begun) = tokio::sync::mpsc::unbounded_channel();
+        let endpoint = behind(move |_| {
+            let ((resume, resumed), (ended, has_ended)) =
+                (oneshot::channel::<()>(), oneshot::channel());
+            begun.send((resume, has_ended)).unwrap();
+            async move {
+                let _ = ended.send(resumed.await);
+                Ok(Response::default())
+            }
+        })
+        .await;
+        let (resume, has_ended) = tokio::select! {
+            _ = endpoint.call(known(send(Method::POST, path, "application/json", "{}"))) => unreachable!(),
+            begun = has_begun.recv() => begun.unwrap(),
+        };
+        let _ = resume.send(());
+        assert_eq!(has_ended.await.is_ok(), goes_on, "{path}");
+    }
+}
+
+#[tokio::test]
 #[should_panic(expected = "`get_queue` answers `draining`")]
 async fn a_problem_outside_its_row_is_a_mistake_of_ours() {
     let odd = behind(|_| async {
@@ -346,13 +363,12 @@ async fn an_unauthenticated_request_does_not_reach_the_handler() {
 
 #[tokio::test]
 async fn only_authenticated_callers_may_send_large_bodies() {
-    let told = behind(|request: Request| async move {
-        let limit = request.data::<httpd::body::BodyLimit>().map(|limit| limit.0);
-        Ok(Response::builder().body(format!("{limit:?}")))
-    })
-    .await;
-    let nothing = ask(&told, send(Method::POST, "/x", "text/plain", "")).await;
-    assert_eq!(nothing.body, format!("{:?}", Some(limits::PUBLIC_BODY_BYTES_MAX)));
+    let taken = behind(|_| async { Ok(Response::default()) }).await;
+    for (more, status) in [(0, 200), (1, 413)] {
+        let request = Request::builder().method(Method::POST).uri_str("/x");
+        let request = request.body(vec![0; limits::PUBLIC_BODY_BYTES_MAX + more]);
+        assert_eq!(ask(&taken, request).await.status, status);
+    }
     let inside = behind(|_| async { panic!("a stranger came in") }).await;
     for (path, status) in [("/v1/queues/a/messages", 401), ("/sendMessage", 401)] {
         let mut request = send(Method::POST, path, "application/json", "{}");
@@ -398,11 +414,14 @@ async fn unread_answers_count_against_their_user_and_probes_are_always_answered(
     let api = api(Readiness::Ready);
     let (memory, token) = (api.broker.memory.clone(), session_at(&api.broker, "ana").await);
     let large = bytes::Bytes::from(vec![0; limits::USERS_BYTES_MAX / 5]);
-    let answer = poem::endpoint::make_sync(move |request: Request| {
-        let is_probe = request.uri().path() == "/livez";
-        Response::builder().body(if is_probe { "live".into() } else { large.clone() })
-    });
-    let endpoint = endpoint_behind(api, |_| answer.map_to_response().boxed());
+    let endpoint = endpoint_with(
+        api,
+        Box::new(move |request, _| {
+            let is_probe = request.uri().path() == "/livez";
+            let body = if is_probe { "live".into() } else { large.clone() };
+            Box::pin(async { Ok(Response::builder().body(body)) })
+        }),
+    );
     TOKEN.set(token);
     let mut unread = Vec::new();
     for status in [200, 200, 503] {

@@ -1,23 +1,27 @@
-//! The outermost middleware: every request and every answer passes it. Gives the request its scope and its
-//! time, catches panics, turns errors into problems, sets the headers that every answer has, counts and
-//! logs.
+//! The one middleware: every request and every answer passes it. Gives the request its scope, its body, a slot and
+//! its time, catches panics, turns errors into problems, sets the headers that every answer has, counts and logs.
+//!
+//! The steps are calls, not layers of endpoints: each layer would move the request into one more future.
 
 use super::admission;
 use super::client_address::client_address;
 use super::codes;
 use super::context::{AnswerDeadline, Here, Scope};
 use super::cors;
+use super::dispatch::Handling;
 use super::legacy::{self, MomCall};
 use super::problem::{self, Problem};
+use super::run_to_end::RunningHandler;
 use super::spec::operations::Operation;
 use super::spec::routes::{self, MatchedPath};
 use super::{ApiState, site, spec};
 use crate::base::ids::RequesterId;
-use crate::base::limits::PARAMETERS_MAX;
-use crate::base::memory::Reservation;
-use crate::base::seams::Rng;
+use crate::base::limits::{OPERATION_TIME, PARAMETERS_MAX};
+use crate::base::memory::{Account, Reservation};
+use crate::base::seams::{Rng, Spawn};
 use crate::broker::refusal::Outcome;
-use crate::httpd::body::{BodyLimit, discard};
+use crate::httpd::body::{BodyReader, discard};
+use crate::httpd::in_flight::RequestSlots;
 use crate::httpd::refusal::HeadRefused;
 use crate::httpd::upgraded::Upgrades;
 use futures_util::FutureExt;
@@ -42,15 +46,19 @@ const REQUEST_ID_CHARS_MAX: usize = 64;
 /// The template in logs and metrics of a path that has none.
 const UNMATCHED: &str = "unmatched";
 
-/// The endpoint around all others.
-pub struct Front<E> {
-    /// What lies behind.
-    pub inner: E,
-    /// The node's parts.
-    pub app: Arc<ApiState>,
+/// Hands a request to the handler of its route.
+pub(super) type Dispatch = Box<dyn Fn(Request, Option<MatchedPath>) -> Handling + Send + Sync>;
+
+/// The endpoint of the whole API.
+pub(super) struct Front {
+    pub(super) app: Arc<ApiState>,
+    pub(super) bodies: BodyReader,
+    pub(super) slots: RequestSlots,
+    pub(super) handlers: Dispatch,
+    pub(super) spawn: Arc<dyn Spawn>,
 }
 
-impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
+impl Endpoint for Front {
     type Output = Response;
 
     async fn call(&self, mut request: Request) -> poem::Result<Response> {
@@ -60,9 +68,6 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
         let origin = cors::origin(&self.app.cors_origins, &request);
         let here = Here(Arc::new(self.scope(&request, route)));
         request.set_data(here.clone());
-        if let Some(bytes) = here.body_bytes_max() {
-            request.set_data(BodyLimit(bytes));
-        }
         // A browser would insist on HTTPS for every port of localhost.
         let is_strict = *request.scheme() == Scheme::HTTPS && !site::names_loopback(&request);
         let is_browser =
@@ -70,7 +75,7 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
         let mut held = None;
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
-            None => self.answer(request, &here, route, &mut held).await,
+            None => self.answer(&mut request, &here, route, &mut held).await,
         };
         if let Err(full) = admission::charge(&mut response, held, &here).await {
             response = settle(admission::full(full), &here, route);
@@ -87,7 +92,7 @@ impl<E: Endpoint<Output = Response>> Endpoint for Front<E> {
     }
 }
 
-impl<E: Endpoint<Output = Response>> Front<E> {
+impl Front {
     fn scope(&self, request: &Request, route: Option<MatchedPath>) -> Scope {
         let is_read = request.uri().query().is_some() && !has_too_many_parameters(request);
         let query = is_read.then(|| request.params().unwrap_or_default());
@@ -115,32 +120,34 @@ impl<E: Endpoint<Output = Response>> Front<E> {
     /// The answer, whatever happens behind. `held` gets what the request is charged, once it is admitted.
     async fn answer(
         &self,
-        mut request: Request,
+        request: &mut Request,
         here: &Here,
         route: Option<MatchedPath>,
         held: &mut Option<Reservation>,
     ) -> Response {
-        if let Some(problem) = unfit(&request, here, route) {
-            return closing(respond(problem, here, None), &request);
+        if let Some(problem) = unfit(request, here, route) {
+            return closing(respond(problem, here, None), request);
         }
         if let Some(problem) = here.operation.and_then(|row| unknown_parameter(row, here)) {
-            return closing(settle(problem, here, route), &request);
+            return closing(settle(problem, here, route), request);
         }
-        if !here.is_probe() || has_body(&request) {
+        let mut account = None;
+        if !here.is_probe() || has_body(request) {
             // Boxed: a request that waits for messages would keep the room of this future.
-            match Box::pin(admission::admit(&request, here)).await {
-                Ok((account, reservation)) => {
-                    request.set_data(account);
-                    *held = Some(reservation);
-                }
+            match Box::pin(admission::admit(request, here)).await {
+                Ok((payer, reservation)) => (account, *held) = (Some(payer), Some(reservation)),
                 Err(problem) => return discarding(settle(problem, here, route), request),
             }
         }
-        let work = AssertUnwindSafe(self.inner.call(request)).catch_unwind();
-        let result = tokio::select! {
-            result = work => result,
-            () = here.deadline.passed() => return settle(too_late(here), here, route),
+        let work = async {
+            let running = self.begin(request, (here, route), account).await?;
+            tokio::select! {
+                biased;
+                answer = running => answer,
+                () = here.deadline.passed() => Err(too_late(here).into()),
+            }
         };
+        let result = AssertUnwindSafe(work).catch_unwind().await;
         match result {
             Ok(Ok(response)) => check_success(response, here, route),
             Ok(Err(error)) => {
@@ -156,6 +163,20 @@ impl<E: Endpoint<Output = Response>> Front<E> {
                 settle(Problem::new(codes::INTERNAL, "internal error"), here, route)
             }
         }
+    }
+
+    /// Reads the body and then takes a slot, so that a slow body costs none. A probe has no account, and needs neither.
+    async fn begin(
+        &self,
+        request: &mut Request,
+        (here, route): (&Here, Option<MatchedPath>),
+        account: Option<Account>,
+    ) -> poem::Result<RunningHandler<'_>> {
+        let body = self.bodies.fill(request, account.as_ref(), here.body_bytes_max()).await?;
+        let slot = self.slots.enter(request, account.as_ref())?;
+        here.deadline.set(OPERATION_TIME);
+        let handling = (self.handlers)(std::mem::take(request), route);
+        Ok(RunningHandler::new((handling, slot, body), here, &*self.spawn))
     }
 }
 
@@ -189,7 +210,7 @@ pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
 
 /// What is wrong with a path that cannot name anything: an empty segment, or one that is no text.
 fn misspelt(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
-    let bad = path.split('/').position(|segment| !is_text(segment));
+    let bad = path.split('/').position(|segment| routes::decoded(segment).is_none());
     if bad.is_none() && !path.contains("//") {
         return None;
     }
@@ -201,23 +222,6 @@ fn misspelt(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
         Some(name) => Problem::invalid(format!("path.{name}"), "it is no text", "name"),
         None => Problem::new(codes::NOT_FOUND, "there is no such route"),
     })
-}
-
-/// Whether a segment of a path is UTF-8 once its escapes are undone.
-fn is_text(segment: &str) -> bool {
-    let mut bytes = Vec::with_capacity(segment.len());
-    let mut rest = segment.bytes();
-    while let Some(byte) = rest.next() {
-        let hex = |b: u8| char::from(b).to_digit(16);
-        match byte {
-            b'%' => match (rest.next().and_then(hex), rest.next().and_then(hex)) {
-                (Some(high), Some(low)) => bytes.push((high * 16 + low) as u8),
-                _ => return false,
-            },
-            other => bytes.push(other),
-        }
-    }
-    std::str::from_utf8(&bytes).is_ok()
 }
 
 fn has_body(request: &Request) -> bool {
@@ -234,16 +238,16 @@ fn closing(mut response: Response, request: &Request) -> Response {
 
 /// An answer that is given before the body was read: the rest of it is read beside the answer. A client
 /// that asks before sending (`Expect`) has sent nothing, and one without credentials is not waited for.
-fn discarding(response: Response, mut request: Request) -> Response {
+fn discarding(response: Response, request: &mut Request) -> Response {
     let headers = request.headers();
     let has_credentials = [AUTHORIZATION, COOKIE].iter().any(|name| headers.contains_key(name));
-    let is_read = has_credentials && has_body(&request) && !headers.contains_key(EXPECT);
+    let is_read = has_credentials && has_body(request) && !headers.contains_key(EXPECT);
     match request.data::<Upgrades>().cloned().filter(|_| is_read) {
         Some(tasks) => {
             tasks.serve(discard(request.take_body()));
             response
         }
-        None => closing(response, &request),
+        None => closing(response, request),
     }
 }
 

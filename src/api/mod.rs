@@ -4,8 +4,8 @@
 //! Must not know: replication, the store, how anything is decided.
 //! Way in: the HTTP layer calls [`endpoint`]. Way out: `broker`.
 //!
-//! A request passes `middleware` (scope, deadline, headers, log) and `admission` (caller, memory), then the
-//! router, then a handler of `resources`: `auth` first, then `params`, then the body (`body`, `dto`). What goes
+//! A request passes `middleware` (scope, deadline, headers, log) and `admission` (caller, memory), then
+//! `dispatch`, then a handler of `resources`: `auth` first, then `params`, then the body (`body`, `dto`). What goes
 //! wrong anywhere becomes a `problem`. `spec` makes the document from the handlers and its table.
 
 // A problem is built once per failed request: its size costs nothing that a box would save.
@@ -18,6 +18,7 @@ mod client_address;
 pub mod codes;
 pub mod context;
 mod cors;
+mod dispatch;
 mod docs;
 pub mod dto;
 mod exposition;
@@ -43,14 +44,12 @@ use crate::base::ids::NodeId;
 use crate::base::seams::{Clock, Rng, Spawn};
 use crate::broker::Broker;
 use crate::config::MetricsAccess;
-use crate::httpd;
-use crate::httpd::body::{BodyOptions, ReadBody};
-use crate::httpd::in_flight::CapInFlight;
+use crate::httpd::body::{BodyOptions, BodyReader};
+use crate::httpd::in_flight::RequestSlots;
+use dispatch::HandlerTable;
 use ipnet::IpNet;
-use poem::endpoint::{BoxEndpoint, make};
-use poem::{Endpoint, EndpointExt, IntoEndpoint as _, Request, Response, Route, get};
-use poem_openapi::OpenApiService;
-use run_to_end::RunToEnd;
+use poem::EndpointExt as _;
+use poem::endpoint::BoxEndpoint;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -110,22 +109,14 @@ pub struct ApiState {
 /// The whole API as one endpoint: it answers everything itself and returns no errors.
 #[must_use]
 pub fn endpoint(app: Api) -> BoxEndpoint<'static> {
-    endpoint_behind(app, |routes| routes)
+    let handlers = HandlerTable::shared();
+    endpoint_with(app, Box::new(|request, route| handlers.call(request, route)))
 }
 
-/// The whole API with something between the outermost middleware and the routes (limits of the HTTP layer):
-/// the errors it returns become problems too.
-#[must_use]
-pub fn endpoint_behind(
-    app: Api,
-    gate: impl FnOnce(BoxEndpoint<'static>) -> BoxEndpoint<'static>,
-) -> BoxEndpoint<'static> {
-    let service = OpenApiService::new(resources::RESOURCES, spec::TITLE, spec::VERSION);
-    let api = Arc::new(service.into_endpoint());
-    let others = legacy::routes(docs::routes(Route::new()))
-        .at(CONNECT, get(make(push::websocket::connect)))
-        .nest("/", api.clone());
-    let routes = Router { api, others, index: docs::index().map_to_response().boxed() }.boxed();
+/// The middleware around these handlers.
+fn endpoint_with(app: Api, handlers: middleware::Dispatch) -> BoxEndpoint<'static> {
+    let options = BodyOptions { body_bytes_max: app.max_body_bytes, ..BodyOptions::default() };
+    let (bodies, spawn) = (BodyReader::new(options, app.spawn.clone()), app.spawn.clone());
     let memory = app.broker.memory.clone();
     let app = ApiState {
         broker: app.broker,
@@ -144,48 +135,18 @@ pub fn endpoint_behind(
         places: push::PushSlots::default(),
         parsers: parsers::Parsers::new(app.spawn),
     };
-    middleware::Front { inner: gate(routes), app: Arc::new(app) }.boxed()
+    middleware::Front {
+        app: Arc::new(app),
+        bodies,
+        slots: RequestSlots::default(),
+        handlers,
+        spawn,
+    }
+    .boxed()
 }
 
 /// The path of the WebSocket, which the API's own document cannot describe.
 const CONNECT: &str = "/v1/connect";
-
-/// All routes. Those of messages are asked for thousands of times a second: they are looked up in the
-/// API's own table alone.
-struct Router {
-    api: Arc<BoxEndpoint<'static, Response>>,
-    others: Route,
-    /// The page at `/`. In `others` the API that is nested there would take its place.
-    index: BoxEndpoint<'static, Response>,
-}
-
-impl Endpoint for Router {
-    type Output = Response;
-
-    async fn call(&self, request: Request) -> poem::Result<Response> {
-        let path = request.uri().path();
-        if path.starts_with("/v1/") && path != CONNECT {
-            return self.api.call(request).await;
-        }
-        if path == "/" {
-            return self.index.call(request).await;
-        }
-        self.others.call(request).await
-    }
-}
-
-/// The whole API behind the limits of the HTTP layer, as the node serves it.
-#[must_use]
-pub fn served(app: Api) -> httpd::App {
-    let options = BodyOptions { body_bytes_max: app.max_body_bytes, ..BodyOptions::default() };
-    let (bodies, cap) = (ReadBody::new(options, app.spawn.clone()), CapInFlight::default());
-    let run = RunToEnd(app.spawn.clone());
-    // A slow body costs memory but no slot. A write keeps its slot when its client leaves.
-    let gate = |routes: BoxEndpoint<'static>| {
-        routes.with(cap).with(run).with(bodies).map_to_response().boxed()
-    };
-    httpd::App::from(endpoint_behind(app, gate))
-}
 
 #[cfg(test)]
 #[path = "endpoint_tests.rs"]

@@ -8,6 +8,7 @@ use super::dto::queues::{DeletionMode, QueueInclude};
 use super::dto::topics::{TopicDeletionMode, TopicInclude};
 use super::dto::users::Owned;
 use super::problem::Problem;
+use super::spec::routes;
 use crate::base::limits;
 use crate::base::names::{NAME_PATTERN, QueueName, SubscriptionName, TopicName, UserName};
 use poem::{Request, RequestBody};
@@ -74,8 +75,12 @@ impl<'a, T: Segment> ApiExtractor<'a> for Path<T> {
         _body: &mut RequestBody,
         options: ExtractParamOptions<()>,
     ) -> poem::Result<Self> {
-        let text = request.raw_path_param(options.name).unwrap_or_default();
-        Ok(Self(T::read(text)?))
+        // poem-openapi numbers the parameters of a path.
+        let number = options.name.strip_prefix("param").and_then(|number| number.parse().ok());
+        let found = Here::of(request).operation.zip(number);
+        let text =
+            found.and_then(|(row, at)| routes::parameter(row.path, request.uri().path(), at));
+        Ok(Self(T::read(&text.unwrap_or_default())?))
     }
 }
 

@@ -2,58 +2,57 @@
 //! receive is different: it is dropped with its client, and what it leased is handed back.
 
 use super::context::Here;
-use crate::base::limits;
-use crate::base::seams::Spawn;
-use futures_util::FutureExt as _;
-use poem::{Endpoint, Middleware, Request, Response};
-use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::sync::Arc;
-use tokio::sync::oneshot;
+use super::dispatch::Handling;
+use crate::base::memory::Reservation;
+use crate::base::seams::{Spawn, task_from_drop};
+use crate::httpd::in_flight::SlotGuard;
+use poem::Response;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
 /// The operations that end with their client.
 const END_WITH_CLIENT: [&str; 2] = ["receive_messages", "receive_subscription_messages"];
 
-/// Middleware: runs writes in tasks of their own, and starts the operation's clock.
-#[derive(Clone)]
-pub struct RunToEnd(pub Arc<dyn Spawn>);
+/// A handler at work, in the task of its request. If it writes and is dropped before its end, it goes on in a task
+/// of its own: few do, so the others save that task.
+pub(super) struct RunningHandler<'a> {
+    /// With the request's slot and the charge of its body, which it keeps to its end.
+    work: Option<(Handling, SlotGuard, Option<Reservation>)>,
+    /// `None`: it ends with its client.
+    goes_on: Option<&'a dyn Spawn>,
+}
 
-impl<E: Endpoint<Output = Response> + 'static> Middleware<E> for RunToEnd {
-    type Output = RunsToEnd<E>;
-
-    fn transform(&self, inner: E) -> Self::Output {
-        RunsToEnd { inner: Arc::new(inner), spawn: self.0.clone() }
+impl<'a> RunningHandler<'a> {
+    pub(super) fn new(
+        work: (Handling, SlotGuard, Option<Reservation>),
+        here: &Here,
+        spawn: &'a dyn Spawn,
+    ) -> Self {
+        let ends_with_client = here.operation.is_some_and(|row| END_WITH_CLIENT.contains(&row.id));
+        Self { work: Some(work), goes_on: (here.writes() && !ends_with_client).then_some(spawn) }
     }
 }
 
-/// An endpoint behind [`RunToEnd`].
-pub struct RunsToEnd<E> {
-    inner: Arc<E>,
-    spawn: Arc<dyn Spawn>,
+impl Future for RunningHandler<'_> {
+    type Output = poem::Result<Response>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // Taken out meanwhile: a handler that panics must not be polled again.
+        let Some(mut work) = self.work.take() else { return Poll::Pending };
+        let poll = work.0.as_mut().poll(cx);
+        self.work = poll.is_pending().then_some(work);
+        poll
+    }
 }
 
-impl<E: Endpoint<Output = Response> + 'static> Endpoint for RunsToEnd<E> {
-    type Output = Response;
-
-    async fn call(&self, request: Request) -> poem::Result<Response> {
-        let here = Here::of(&request);
-        here.deadline.set(limits::OPERATION_TIME);
-        let ends_with_client = here.operation.is_some_and(|row| END_WITH_CLIENT.contains(&row.id));
-        let to_end = here.writes() && !ends_with_client;
-        if !to_end {
-            return self.inner.call(request).await;
-        }
-        let (done, result) = oneshot::channel();
-        let inner = self.inner.clone();
-        self.spawn.task(Box::pin(async move {
-            let _ = done.send(AssertUnwindSafe(inner.call(request)).catch_unwind().await);
-        }));
-        match result.await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(panic)) => resume_unwind(panic),
-            Err(_) => Err(poem::Error::from_string(
-                "the task ended",
-                poem::http::StatusCode::INTERNAL_SERVER_ERROR,
-            )),
+impl Drop for RunningHandler<'_> {
+    fn drop(&mut self) {
+        if let Some((spawn, (handling, slot, body))) = self.goes_on.zip(self.work.take()) {
+            let rest = async move {
+                let _held = (slot, body);
+                let _ = handling.await;
+            };
+            task_from_drop(spawn, Box::pin(rest));
         }
     }
 }

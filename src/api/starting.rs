@@ -9,9 +9,11 @@ use crate::base::ids::NodeId;
 use crate::base::seams::Rng;
 use crate::config::MetricsAccess;
 use crate::httpd::App;
+use futures_util::future::BoxFuture;
+use poem::endpoint::DynEndpoint;
 use poem::http::Version;
 use poem::http::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
-use poem::{Endpoint, EndpointExt as _, Request, Response};
+use poem::{Request, Response};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
@@ -35,7 +37,7 @@ impl Starting {
     /// What is served from the beginning on.
     #[must_use]
     pub fn app(self: &Arc<Self>) -> App {
-        App::from(StartingEndpoint(self.clone()).boxed())
+        self.clone()
     }
 
     /// Lets the API through from now on.
@@ -76,15 +78,13 @@ impl Starting {
     }
 }
 
-struct StartingEndpoint(Arc<Starting>);
-
-impl Endpoint for StartingEndpoint {
+impl DynEndpoint for Starting {
     type Output = Response;
 
-    async fn call(&self, request: Request) -> poem::Result<Response> {
-        match self.0.behind.get() {
-            Some(api) => Ok(api.get_response(request).await),
-            None => Ok(self.0.answer(&request)),
+    fn call(&self, request: Request) -> BoxFuture<'_, poem::Result<Response>> {
+        match self.behind.get() {
+            Some(api) => DynEndpoint::call(&**api, request),
+            None => Box::pin(std::future::ready(Ok(self.answer(&request)))),
         }
     }
 }
@@ -95,6 +95,7 @@ mod tests {
     use super::*;
     use crate::base::rng::SystemRng;
     use poem::http::StatusCode;
+    use poem::{Endpoint as _, EndpointExt as _};
 
     async fn ask(app: &App, path: &'static str) -> (StatusCode, String) {
         let request = Request::builder().uri_str(path).finish();

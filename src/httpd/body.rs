@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use poem::error::ResponseError;
 use poem::http::{StatusCode, header};
-use poem::{Body, Endpoint, IntoResponse, Middleware, Request, Response};
+use poem::{Body, Request};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -62,10 +62,6 @@ impl ResponseError for BodyBroken {
     }
 }
 
-/// A tighter bound on this request's body, in bytes, set by the code that knows its route.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BodyLimit(pub usize);
-
 /// Bounds on request bodies.
 #[derive(Clone, Copy, Debug)]
 pub struct BodyOptions {
@@ -90,30 +86,47 @@ impl Default for BodyOptions {
     }
 }
 
-/// Middleware: replaces the request's body with its bytes, or fails with one of this file's
-/// errors. The body is charged to the [`Account`] in the request's data for as long as the request lives.
-/// A request without an account gets an empty body.
+/// Reads the bodies of requests.
 #[derive(Clone)]
-pub struct ReadBody {
+pub struct BodyReader {
     options: BodyOptions,
     spawn: Arc<dyn Spawn>,
 }
 
-impl ReadBody {
+impl BodyReader {
     /// Reads bodies within the given bounds.
     #[must_use]
     pub fn new(options: BodyOptions, spawn: Arc<dyn Spawn>) -> Self {
         Self { options, spawn }
     }
 
-    /// Puts the body's bytes into the request.
-    async fn fill(&self, request: &mut Request) -> Result<(), BodyRefusal> {
+    /// Replaces a request's body with its bytes; returns what they are charged to `account`. Without an account the
+    /// body is empty. `own_max`: a tighter bound for this request's route, in bytes.
+    ///
+    /// # Errors
+    /// One of this file's.
+    pub async fn fill(
+        &self,
+        request: &mut Request,
+        account: Option<&Account>,
+        own_max: Option<usize>,
+    ) -> poem::Result<Option<Reservation>> {
         let body = request.take_body();
-        let Some(mut held) = request.data().filter(|_| !body.is_empty()).map(Account::empty) else {
-            return Ok(());
+        let Some(mut held) = account.filter(|_| !body.is_empty()).map(Account::empty) else {
+            return Ok(None);
         };
-        let own = request.data::<BodyLimit>().map_or(usize::MAX, |limit| limit.0);
-        let limit = self.options.body_bytes_max.min(own);
+        let limit = self.options.body_bytes_max.min(own_max.unwrap_or(usize::MAX));
+        let read = self.read(request, body, limit, &mut held).await;
+        read.map(|()| Some(held)).map_err(BodyRefusal::into_error)
+    }
+
+    async fn read(
+        &self,
+        request: &mut Request,
+        body: Body,
+        limit: usize,
+        held: &mut Reservation,
+    ) -> Result<(), BodyRefusal> {
         let mut frames: BodyFrames = Box::pin(body.into_bytes_stream());
         let declared = declared_bytes(request);
         if declared.is_some_and(|bytes| bytes > limit) {
@@ -124,7 +137,7 @@ impl ReadBody {
             return Err(BodyRefusal::TooLarge(BodyTooLarge { limit }));
         }
         let within = self.options.body_time;
-        let reading = collect(&mut frames, declared, limit, &mut held);
+        let reading = collect(&mut frames, declared, limit, held);
         let outcome = match tokio::time::timeout(within, reading).await {
             Ok(outcome) => outcome,
             Err(_) => Err(BodyRefusal::Timeout(BodyTimeout { within })),
@@ -132,7 +145,7 @@ impl ReadBody {
         match outcome {
             Ok(bytes) if !bytes.is_empty() && gzip::is_packed(request)? => {
                 // Boxed: few bodies are packed, and all requests would carry the size of this future.
-                request.set_body(Box::pin(gzip::unpack(&bytes, limit, &mut held)).await?);
+                request.set_body(Box::pin(gzip::unpack(&bytes, limit, held)).await?);
             }
             Ok(bytes) => request.set_body(bytes),
             Err(refusal) => {
@@ -142,8 +155,6 @@ impl ReadBody {
                 return Err(refusal);
             }
         }
-        // With the request, and not here: a write goes on when its client has left.
-        request.set_data(Arc::new(held));
         Ok(())
     }
 
@@ -246,37 +257,14 @@ impl BodyRefusal {
     }
 }
 
-impl<E: Endpoint> Middleware<E> for ReadBody {
-    type Output = BodyRead<E>;
-
-    fn transform(&self, inner: E) -> Self::Output {
-        BodyRead { inner, read: self.clone() }
-    }
-}
-
-/// An endpoint behind [`ReadBody`].
-pub struct BodyRead<E> {
-    inner: E,
-    read: ReadBody,
-}
-
-impl<E: Endpoint> Endpoint for BodyRead<E> {
-    type Output = Response;
-
-    async fn call(&self, mut request: Request) -> poem::Result<Self::Output> {
-        self.read.fill(&mut request).await.map_err(BodyRefusal::into_error)?;
-        self.inner.call(request).await.map(IntoResponse::into_response)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::base::memory::Memory;
     use crate::base::seams::SystemSpawn;
+    use poem::Endpoint;
     use poem::endpoint::make;
-    use poem::{Body, EndpointExt as _};
 
     fn small() -> BodyOptions {
         BodyOptions { body_bytes_max: 4_096, ..BodyOptions::default() }
@@ -294,21 +282,25 @@ mod tests {
         charged_to(&Memory::default(), chunks(all))
     }
 
-    fn echo(read: &ReadBody) -> impl Endpoint<Output = Response> + use<> {
-        make(|request: Request| async move {
-            Ok::<_, poem::Error>(request.into_body().into_bytes().await?.to_vec())
+    fn echo(read: &BodyReader) -> impl Endpoint<Output = Vec<u8>> + use<> {
+        let read = read.clone();
+        make(move |mut request: Request| {
+            let (read, account) = (read.clone(), request.data::<Account>().cloned());
+            async move {
+                let _held = read.fill(&mut request, account.as_ref(), None).await?;
+                Ok::<_, poem::Error>(request.into_body().into_vec().await?)
+            }
         })
-        .with(read.clone())
     }
 
     #[tokio::test]
     async fn bodies_arrive_whole_and_their_memory_comes_back() {
-        let read = ReadBody::new(small(), Arc::new(SystemSpawn));
+        let read = BodyReader::new(small(), Arc::new(SystemSpawn));
         let (app, memory) = (echo(&read), Memory::default());
         for _ in 0..5 {
             let body = chunks(vec![Ok(&[1; 4_000]), Ok(&[2; 90]), Ok(&[3; 6])]);
             let request = charged_to(&memory, body);
-            let body = app.call(request).await.unwrap().into_body().into_vec().await.unwrap();
+            let body = app.call(request).await.unwrap();
             assert_eq!((body.len(), body[0], body[4_000], body[4_095]), (4_096, 1, 2, 3));
         }
         assert_eq!(memory.taken(), 0);
@@ -316,7 +308,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunks_are_counted_while_they_are_read() {
-        let app = echo(&ReadBody::new(small(), Arc::new(SystemSpawn)));
+        let app = echo(&BodyReader::new(small(), Arc::new(SystemSpawn)));
         let error = app.call(chunked(vec![Ok(&[1; 4_096]), Ok(&[1; 1])])).await.unwrap_err();
         assert_eq!(error.downcast_ref(), Some(&BodyTooLarge { limit: 4_096 }));
         assert_eq!(error.status(), StatusCode::PAYLOAD_TOO_LARGE);
@@ -324,7 +316,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_that_breaks_off_is_broken() {
-        let app = echo(&ReadBody::new(small(), Arc::new(SystemSpawn)));
+        let app = echo(&BodyReader::new(small(), Arc::new(SystemSpawn)));
         let reset = Err(io::ErrorKind::ConnectionReset.into());
         let error = app.call(chunked(vec![Ok(b"a"), reset])).await.unwrap_err();
         assert_eq!(error.downcast_ref(), Some(&BodyBroken));
@@ -335,7 +327,7 @@ mod tests {
     async fn a_body_that_does_not_come_is_not_waited_for() {
         let within = Duration::from_millis(20);
         let read =
-            ReadBody::new(BodyOptions { body_time: within, ..small() }, Arc::new(SystemSpawn));
+            BodyReader::new(BodyOptions { body_time: within, ..small() }, Arc::new(SystemSpawn));
         let silent = futures_util::stream::pending::<io::Result<Bytes>>();
         let request = charged_to(&Memory::default(), Body::from_bytes_stream(silent));
         let error = echo(&read).call(request).await.unwrap_err();
@@ -345,7 +337,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_is_charged_for_what_has_arrived() {
-        let (read, memory) = (ReadBody::new(small(), Arc::new(SystemSpawn)), Memory::default());
+        let (read, memory) = (BodyReader::new(small(), Arc::new(SystemSpawn)), Memory::default());
         let one_byte = futures_util::stream::iter([Ok::<_, io::Error>(&b"x"[..])]);
         let body = Body::from_bytes_stream(one_byte.chain(futures_util::stream::pending()));
         let mut request = charged_to(&memory, body);
@@ -359,18 +351,13 @@ mod tests {
     #[tokio::test]
     async fn the_bodies_of_one_account_are_bounded() {
         let (read, memory) = (
-            ReadBody::new(small(), Arc::new(SystemSpawn)),
+            BodyReader::new(small(), Arc::new(SystemSpawn)),
             Memory::new(0, 4 * limits::BODY_COST * 4_096),
         );
-        let hold = make(|request| async move {
-            let _request: Request = request;
-            std::future::pending::<()>().await;
-        });
-        let (hold, mut held) = (hold.with(read.clone()), Vec::new());
+        let (account, mut held) = (memory.of_stranger([192, 0, 2, 1].into()), Vec::new());
         for _ in 0..2 {
-            let mut call = Box::pin(hold.call(charged_to(&memory, chunks(vec![Ok(&[1; 4_096])]))));
-            assert!(futures_util::poll!(call.as_mut()).is_pending());
-            held.push(call);
+            let mut request = chunked(vec![Ok(&[1; 4_096])]);
+            held.push(read.fill(&mut request, Some(&account), None).await.unwrap());
         }
         let one_more = async || echo(&read).call(charged_to(&memory, "x".into())).await;
         let error = one_more().await.unwrap_err();

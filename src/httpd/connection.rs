@@ -16,11 +16,12 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use poem::endpoint::DynEndpoint;
 use poem::http::header::{CONNECTION, HeaderName, HeaderValue};
 use poem::http::uri::Scheme;
 use poem::http::{Method, Version};
 use poem::web::{LocalAddr, RemoteAddr};
-use poem::{Addr, Body, Endpoint as _, Request};
+use poem::{Addr, Body, Request};
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
@@ -209,12 +210,13 @@ impl Door {
         }
     }
 
-    async fn answer(
+    /// No `async fn`: its future would have room for the request in each of its forms.
+    fn answer(
         self: Arc<Self>,
         request: hyper::Request<Body>,
         far: SocketAddr,
         upgrades: Option<Upgrades>,
-    ) -> hyper::Response<BoxBody<Bytes, io::Error>> {
+    ) -> impl Future<Output = hyper::Response<BoxBody<Bytes, io::Error>>> {
         let is_http2 = request.version() == Version::HTTP_2;
         let local = LocalAddr(Addr::SocketAddr(self.local));
         let remote = RemoteAddr(Addr::SocketAddr(far));
@@ -228,16 +230,19 @@ impl Door {
             request.set_data(refused);
         }
         let is_head = request.method() == Method::HEAD;
-        let mut response = self.app.get_response(request).await;
-        // hyper sees to that only in HTTP/1.1.
-        if is_head && is_http2 {
-            drop(response.take_body());
+        async move {
+            let answered = DynEndpoint::call(&*self.app, request).await;
+            let mut response = answered.unwrap_or_else(poem::Error::into_response);
+            // hyper sees to that only in HTTP/1.1.
+            if is_head && is_http2 {
+                drop(response.take_body());
+            }
+            // A client that knows the idle time closes first, so none of its requests crosses the closing.
+            if !is_http2 && !response.headers().contains_key(CONNECTION) {
+                response.headers_mut().insert(KEEP_ALIVE, self.keep_alive.clone());
+            }
+            response.into()
         }
-        // A client that knows the idle time closes first, so none of its requests crosses the closing.
-        if !is_http2 && !response.headers().contains_key(CONNECTION) {
-            response.headers_mut().insert(KEEP_ALIVE, self.keep_alive.clone());
-        }
-        response.into()
     }
 }
 

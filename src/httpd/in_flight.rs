@@ -4,9 +4,9 @@ use crate::base::ids::UserId;
 use crate::base::limits;
 use crate::base::memory::Account;
 use crate::base::shares::{Share, Shares};
+use poem::Request;
 use poem::error::ResponseError;
 use poem::http::StatusCode;
-use poem::{Endpoint, IntoResponse, Middleware, Request, Response};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The client has its share of the requests that this node works on. Nothing was done.
@@ -20,17 +20,31 @@ impl ResponseError for TooManyRequests {
     }
 }
 
-/// Middleware: refuses a request with [`TooManyRequests`] when the user of its [`Account`] has its share of
-/// the slots; all strangers count as one user. A request without an account takes no slot. Clones share the
-/// slots. The request carries an [`InFlight`] to its handler.
+/// The slots for requests, shared by user; all strangers count as one user. Clones are the same slots.
 #[derive(Clone)]
-pub struct CapInFlight(Shares<Option<UserId>>);
+pub struct RequestSlots(Shares<Option<UserId>>);
 
-impl CapInFlight {
+impl RequestSlots {
     /// A cap of `slots_max` requests.
     #[must_use]
     pub fn new(slots_max: usize) -> Self {
         Self(Shares::new(slots_max))
+    }
+
+    /// Takes a slot for a request, which carries an [`InFlight`] to its handler from then on. A request without an
+    /// account takes none.
+    ///
+    /// # Errors
+    /// [`TooManyRequests`], when the account's user has its share.
+    pub fn enter(
+        &self,
+        request: &mut Request,
+        account: Option<&Account>,
+    ) -> Result<SlotGuard, TooManyRequests> {
+        let working = account.map(|account| self.take(account.user())).transpose()?;
+        let in_flight = InFlight { cap: self.clone(), slot: Arc::new(Mutex::new(working)) };
+        request.set_data(in_flight.clone());
+        Ok(SlotGuard(in_flight))
     }
 
     fn take(&self, user: Option<UserId>) -> Result<Working, TooManyRequests> {
@@ -44,42 +58,16 @@ impl CapInFlight {
     }
 }
 
-impl Default for CapInFlight {
+impl Default for RequestSlots {
     fn default() -> Self {
         Self::new(limits::REQUESTS_IN_FLIGHT_MAX)
-    }
-}
-
-impl<E: Endpoint> Middleware<E> for CapInFlight {
-    type Output = Capped<E>;
-
-    fn transform(&self, inner: E) -> Self::Output {
-        Capped { inner, cap: self.clone() }
-    }
-}
-
-/// An endpoint behind [`CapInFlight`].
-pub struct Capped<E> {
-    inner: E,
-    cap: CapInFlight,
-}
-
-impl<E: Endpoint> Endpoint for Capped<E> {
-    type Output = Response;
-
-    async fn call(&self, mut request: Request) -> poem::Result<Self::Output> {
-        let working = request.data::<Account>().map(|it| self.cap.take(it.user())).transpose()?;
-        let in_flight = InFlight { cap: self.cap.clone(), slot: Arc::new(Mutex::new(working)) };
-        let _running = SlotGuard(in_flight.clone());
-        request.set_data(in_flight);
-        self.inner.call(request).await.map(IntoResponse::into_response)
     }
 }
 
 /// A handler's hold on its own slot; extract it as `Data<&InFlight>` or `request.data()`.
 #[derive(Clone)]
 pub struct InFlight {
-    cap: CapInFlight,
+    cap: RequestSlots,
     slot: Arc<Mutex<Option<Working>>>,
 }
 
@@ -110,7 +98,7 @@ impl Drop for Working {
 }
 
 /// Frees the slot when the request ends or is dropped, even if an [`InFlight`] of it lives on.
-struct SlotGuard(InFlight);
+pub struct SlotGuard(InFlight);
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
@@ -123,54 +111,38 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::base::memory::Memory;
-    use futures_util::poll;
-    use poem::EndpointExt as _;
-    use poem::endpoint::make;
 
-    fn of_user(id: u8) -> Request {
-        let account = Memory::default().of_user(UserId([id; 16]), [192, 0, 2, 1].into());
-        Request::builder().extension(account).finish()
+    /// The slot of a user's request, and what its handler gets.
+    fn enter(slots: &RequestSlots, user: u8) -> Result<(SlotGuard, InFlight), TooManyRequests> {
+        let account = Memory::default().of_user(UserId([user; 16]), [192, 0, 2, 1].into());
+        let mut request = Request::default();
+        let slot = slots.enter(&mut request, Some(&account))?;
+        Ok((slot, request.data::<InFlight>().unwrap().clone()))
     }
 
-    #[tokio::test]
-    async fn above_its_share_a_user_is_refused_and_slots_come_back() {
-        let cap = CapInFlight::new(2);
-        let slow = make(|_| std::future::pending::<()>()).with(cap.clone());
-        let quick = make(|_| async {}).with(cap);
-        let mut first = Box::pin(slow.call(of_user(1)));
-        assert!(poll!(first.as_mut()).is_pending());
-        let refused = quick.call(of_user(1)).await.unwrap_err();
-        assert!(refused.is::<TooManyRequests>());
-        assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
-        quick.call(of_user(2)).await.unwrap();
-        // A request that is dropped half-way gives its slot back too.
+    #[test]
+    fn above_its_share_a_user_is_refused_and_slots_come_back() {
+        let slots = RequestSlots::new(2);
+        let first = enter(&slots, 1).unwrap();
+        assert_eq!(enter(&slots, 1).err().unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert!(enter(&slots, 2).is_ok());
         drop(first);
-        quick.call(of_user(1)).await.unwrap();
-        quick.call(of_user(1)).await.unwrap();
+        assert!(enter(&slots, 1).is_ok() && enter(&slots, 1).is_ok());
     }
 
-    #[tokio::test]
-    async fn a_request_that_waits_lends_its_slot() {
-        let cap = CapInFlight::new(1);
-        let waiting = make(|request: Request| async move {
-            request.data::<InFlight>().unwrap().release();
-            std::future::pending::<()>().await;
-        });
-        let waiting = waiting.with(cap.clone());
-        let mut first = Box::pin(waiting.call(of_user(1)));
-        assert!(poll!(first.as_mut()).is_pending());
-        make(|_| async {}).with(cap).call(of_user(1)).await.unwrap();
+    #[test]
+    fn a_request_that_waits_lends_its_slot() {
+        let slots = RequestSlots::new(1);
+        let (_slot, waiting) = enter(&slots, 1).unwrap();
+        waiting.release();
+        assert!(enter(&slots, 1).is_ok());
     }
 
-    #[tokio::test]
-    async fn a_slot_does_not_outlive_its_request() {
-        let kept = Arc::new(Mutex::new(Vec::new()));
-        let app = make(move |request: Request| {
-            kept.lock().unwrap().push(request.data::<InFlight>().cloned());
-            async {}
-        });
-        let app = app.with(CapInFlight::new(1));
-        app.call(of_user(1)).await.unwrap();
-        app.call(of_user(1)).await.unwrap();
+    #[test]
+    fn a_slot_does_not_outlive_its_request() {
+        let slots = RequestSlots::new(1);
+        let (slot, _kept) = enter(&slots, 1).unwrap();
+        drop(slot);
+        assert!(enter(&slots, 1).is_ok());
     }
 }

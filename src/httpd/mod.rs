@@ -5,9 +5,8 @@
 //! Must not know: routes, problems, users. Failures leave as typed errors, see [`body`] and
 //! [`in_flight`], refused heads as requests that carry a [`refusal::HeadRefused`]; `api::problem`
 //! puts them into words.
-//! Way in: [`Httpd::serve`]. Way out: the endpoint. The middleware goes around it in this order,
-//! outermost first: the translation of errors, [`body::ReadBody`] (it reads before a slot is
-//! taken, so that a slow body costs no slot), [`in_flight::CapInFlight`], the routes.
+//! Way in: [`Httpd::serve`]. Way out: the endpoint, which reads bodies with a [`body::BodyReader`] and takes its slots
+//! from [`in_flight::RequestSlots`].
 
 mod answers;
 pub mod body;

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 //! Over real sockets, as clients use it.
 
-use super::body::{BodyOptions, ReadBody};
+use super::body::{BodyOptions, BodyReader};
 use super::refusal::HeadRefused;
 use super::*;
 use crate::base::seams::{Net as _, SystemNet, SystemSpawn};
@@ -404,13 +404,15 @@ async fn failing_accepts_are_tried_again() {
 }
 
 fn with_limit(body_bytes_max: usize) -> App {
-    let length = make(|request: Request| async move {
+    let length = make(move |mut request: Request| async move {
+        let options = BodyOptions { body_bytes_max, ..BodyOptions::default() };
+        let account = Memory::default().of_stranger([127, 0, 0, 1].into());
+        BodyReader::new(options, Arc::new(SystemSpawn))
+            .fill(&mut request, Some(&account), None)
+            .await?;
         Ok::<_, poem::Error>(request.into_body().into_bytes().await?.len().to_string())
     });
-    let options = BodyOptions { body_bytes_max, ..BodyOptions::default() };
-    let read = ReadBody::new(options, Arc::new(SystemSpawn));
-    let account = crate::base::memory::Memory::default().of_stranger([127, 0, 0, 1].into());
-    Arc::from(length.with(read).data(account).map_to_response().boxed())
+    Arc::from(length.map_to_response().boxed())
 }
 
 #[tokio::test]

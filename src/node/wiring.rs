@@ -384,5 +384,5 @@ pub(super) fn api(node: &Node, parts: &Parts, settings: &Settings) -> App {
         trusted_proxies: settings.http.trusted_proxies.clone(),
         spawn: parts.spawn.clone(),
     };
-    api::served(api)
+    api::endpoint(api).into()
 }

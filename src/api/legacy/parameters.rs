@@ -70,8 +70,8 @@ async fn from_body(
     let unreadable = || MomRefusal::new(400, "No se puede leer el cuerpo de la petición.");
     let content_type = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let essence = content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
-    let bytes = body.take().map_err(|_| unreadable())?.into_bytes_limit(here.app.max_body_bytes);
-    let bytes = Box::pin(bytes).await.map_err(|error| MomRefusal::of_error(&error.into()))?;
+    let bytes = body.take().map_err(|_| unreadable())?.into_bytes();
+    let bytes = bytes.await.map_err(|error| MomRefusal::of_error(&error.into()))?;
     if bytes.is_empty() {
         return Ok(Vec::new());
     }

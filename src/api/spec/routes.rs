@@ -2,6 +2,7 @@
 
 use super::operations::{DOCUMENTS, OPERATIONS, Operation};
 use crate::api::legacy;
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 /// What a path belongs to.
@@ -21,7 +22,7 @@ struct Template {
 }
 
 /// The templates by their number of segments: each request asks, and few have the same number.
-/// One without parameters goes first, as in the router.
+/// One without parameters goes first.
 static TEMPLATES: LazyLock<Vec<Vec<Template>>> = LazyLock::new(|| {
     let mut by_segments: Vec<Vec<Template>> = Vec::new();
     let paths = OPERATIONS.iter().map(|operation| operation.path);
@@ -62,6 +63,27 @@ pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
     Some(MatchedPath { template: template.path, operation })
 }
 
+/// A segment of a path with its escapes undone; `None`: that is no UTF-8.
+#[must_use]
+pub fn decoded(segment: &str) -> Option<Cow<'_, str>> {
+    if !segment.contains('%') {
+        return Some(Cow::Borrowed(segment));
+    }
+    let (mut bytes, mut rest) = (Vec::with_capacity(segment.len()), segment.bytes());
+    while let Some(byte) = rest.next() {
+        let mut digit = || char::from(rest.next()?).to_digit(16);
+        bytes.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });
+    }
+    String::from_utf8(bytes).ok().map(Cow::Owned)
+}
+
+/// The value of a template's parameter with this number, from 0, in a path that fits the template.
+#[must_use]
+pub fn parameter<'a>(template: &str, path: &'a str, number: usize) -> Option<Cow<'a, str>> {
+    let pairs = template.split('/').zip(path.split('/'));
+    decoded(pairs.filter(|(wanted, _)| wanted.starts_with('{')).nth(number)?.1)
+}
+
 /// The methods that a template takes, for the header `Allow`.
 #[must_use]
 pub fn allowed(template: &str) -> String {
@@ -97,6 +119,8 @@ mod tests {
         assert!(route("GET", "/v2").is_none());
         assert_eq!(route("PUT", "/v1/queues/a/leases/r").unwrap().template.matches('{').count(), 2);
         assert_eq!(allowed("/v1/queues/{queue}"), "DELETE, GET, HEAD, PATCH, PUT");
+        assert_eq!(parameter("/a/{b}/c/{d}", "/a/x/c/%2A%c3%b1", 1).unwrap(), "*ñ");
+        assert_eq!(["%e8", "%4", "%zz"].map(decoded), [None, None, None]);
         assert_eq!(allowed("/docs/"), "GET, HEAD");
     }
 }
