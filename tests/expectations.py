@@ -417,6 +417,12 @@ def flags_may_stand_before_the_verb(node, queue):
 
 
 @case()
+def a_second_broker_at_the_port_leaves_no_folder(node, _):
+    done = shell(node, f"cd $(mktemp -d); TERTULIA_HTTP__LISTEN=127.0.0.1:{node.port} tertulia; echo $?; ls -A; rmdir $PWD")
+    assert done.stdout == "1\n" and "stop what listens there" in done.stderr, done
+
+
+@case()
 def head_acknowledges_what_it_has_read(node, queue):
     queue.send(*map(str, range(30)))
     same(shell(node, f"tertulia receive {queue.name} --follow --ack --body | head -3").stdout, "0\n1\n2\n")

@@ -145,6 +145,13 @@ fn check_machine() -> Result<(), Ends> {
 
 fn parts(settings: &Settings) -> Result<Parts, Ends> {
     let data_dir = &settings.data_dir;
+    // A first start that finds its port taken, mostly by a broker that runs already, must leave no folder behind.
+    let at = settings.http.listen;
+    if !data_dir.exists()
+        && let Err(error) = std::net::TcpListener::bind(at)
+    {
+        return Err(Ends::with(FAILURE, StartError::Listen { at, error }));
+    }
     folder::prepare(data_dir).map_err(|error| Ends::with(FOLDER, error))?;
     let disk = disk(settings)?;
     let secret = secret(settings)?;
