@@ -427,6 +427,8 @@ def head_acknowledges_what_it_has_read(node, queue):
     queue.send(*map(str, range(30)))
     same(shell(node, f"tertulia receive {queue.name} --follow --ack --body | head -3").stdout, "0\n1\n2\n")
     same((queue.stats()["ready"], queue.stats()["leased"]), (27, 0))
+    _, shown = on_terminal(node, f"tertulia receive {queue.name} --follow --ack --body | head -5")
+    assert "messages received: 5," in shown, shown
 
 
 @case()

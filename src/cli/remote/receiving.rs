@@ -18,6 +18,7 @@ use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
+use std::io::IsTerminal as _;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
@@ -195,9 +196,12 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), E
     let mut interrupt = signal(SignalKind::interrupt()).map_err(fails)?;
     let stop = CancellationToken::new();
     let following = async {
-        let mut held = OpenLeases::new(flags);
+        let (mut held, began) = (OpenLeases::new(flags), Instant::now());
         let ended = held.go_on(broker, flags, &stop).await;
         let given = give_back(broker, &flags.source, &held.receipts).await;
+        if std::io::stderr().is_terminal() {
+            eprintln!("\nmessages received: {}, in {:.1?}", held.shown, began.elapsed());
+        }
         ended.and(given)
     };
     let unread = unread();
@@ -220,6 +224,8 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), E
 /// each is shown once. At most as many as one request can extend.
 struct OpenLeases {
     receipts: Vec<String>,
+    /// How many messages were shown in all.
+    shown: usize,
     lease_seconds: i32,
     /// When their leases are extended next: a third of the time is over then.
     due: Instant,
@@ -228,7 +234,7 @@ struct OpenLeases {
 impl OpenLeases {
     fn new(flags: &ReceiveFlags) -> Self {
         let lease_seconds = flags.lease.unwrap_or(FOLLOW_LEASE);
-        let mut held = Self { receipts: Vec::new(), lease_seconds, due: Instant::now() };
+        let mut held = Self { receipts: Vec::new(), shown: 0, lease_seconds, due: Instant::now() };
         held.due += held.period();
         held
     }
@@ -325,6 +331,7 @@ impl OpenLeases {
             }
         }
         receipts.truncate(count);
+        self.shown += count;
         if flags.ack && count > 0 {
             self.receipts.retain(|receipt| !receipts.contains(receipt));
             if let Some(error) = acknowledge(broker, &flags.source, &receipts).await {
