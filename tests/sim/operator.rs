@@ -143,6 +143,13 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 }
             }
             let needed = need(layout, &shared.nodes.borrow(), wanted);
+            // To drain a node that still joins takes its change back. Done every time, no change that takes longer
+            // than a pause of this loop would ever end.
+            let joining = layout["change"]["joining"].as_array();
+            let takes_back = |order: &Value| {
+                order["kind"] == "drain" && joining.is_some_and(|it| it.contains(&order["node"]))
+            };
+            let needed = needed.filter(|order| !(shared.healed.get() && takes_back(order)));
             let needed = needed.or_else(|| give_up(layout, &shared.nodes.borrow()));
             // A cluster of two cannot lose one. During a change the members that hand over are still needed.
             if is_whole {
