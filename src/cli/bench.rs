@@ -135,8 +135,12 @@ fn plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
     }
     Ok(Plan {
         endpoints: flags.endpoints.clone(),
-        ca_pem: std::fs::read(&flags.ca)
-            .with_context(|| format!("{}: the certificate to trust (--ca)", flags.ca.display()))?,
+        ca_pem: if flags.endpoints.iter().all(Endpoint::is_plain) {
+            Ok(Vec::new())
+        } else {
+            std::fs::read(&flags.ca)
+        }
+        .with_context(|| format!("{}: the certificate to trust (--ca)", flags.ca.display()))?,
         credentials: credentials(flags)?,
         queue: flags.queue.clone(),
         producers,

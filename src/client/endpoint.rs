@@ -6,21 +6,23 @@ use rustls_pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A broker's address: `https://host[:port]`.
+/// A broker's address: `https://host[:port]`, or `http://` on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Endpoint {
     pub(super) host: String,
     pub(super) port: u16,
-    /// What its certificate has to name.
-    pub(super) name: ServerName<'static>,
+    /// What its certificate has to name; `None`: it speaks plain HTTP.
+    pub(super) name: Option<ServerName<'static>>,
     /// The header that names it.
     pub(super) authority: HeaderValue,
 }
 
 /// Why a text is no endpoint.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no endpoint; it looks like https://host:7420")]
+#[error(
+    "{0:?} is no endpoint; it looks like https://host:7420, and only one on this machine may begin with http://"
+)]
 pub struct BadEndpoint(String);
 
 impl std::str::FromStr for Endpoint {
@@ -47,7 +49,8 @@ impl From<Endpoint> for String {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "https://{}", self.authority.to_str().unwrap_or(&self.host))
+        let scheme = if self.is_plain() { "http" } else { "https" };
+        write!(f, "{scheme}://{}", self.authority.to_str().unwrap_or(&self.host))
     }
 }
 
@@ -59,22 +62,36 @@ impl Endpoint {
             || self.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
     }
 
-    /// Reads `https://host[:port]`; the port is 443 where none is given.
+    /// Whether it speaks plain HTTP: no certificate says who answers.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        self.name.is_none()
+    }
+
+    /// Reads `https://host[:port]` or `http://localhost[:port]`; the port is the scheme's where none is given.
     ///
     /// # Errors
-    /// [`BadEndpoint`] for another scheme, a path, or no host.
+    /// [`BadEndpoint`] for another scheme, a path, no host, or plain HTTP to another machine.
     pub fn parse(text: &str) -> Result<Self, BadEndpoint> {
         let bad = || BadEndpoint(text.to_owned());
         let uri: Uri = text.parse().map_err(|_| bad())?;
         let authority = uri.authority().filter(|a| !a.as_str().contains('@')).ok_or_else(bad)?;
-        if uri.scheme_str() != Some("https") || uri.path() != "/" || uri.query().is_some() {
+        let (is_plain, default_port) = match uri.scheme_str() {
+            Some("https") => (false, 443),
+            Some("http") => (true, 80),
+            _ => return Err(bad()),
+        };
+        if uri.path() != "/" || uri.query().is_some() {
             return Err(bad());
         }
         let host = authority.host().trim_matches(['[', ']']).to_owned();
-        let name = ServerName::try_from(host.clone()).map_err(|_| bad())?;
-        let port = authority.port_u16().unwrap_or(443);
+        let name =
+            Some(ServerName::try_from(host.clone()).map_err(|_| bad())?).filter(|_| !is_plain);
+        let port = authority.port_u16().unwrap_or(default_port);
         let authority = HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?;
-        Ok(Self { host, port, name, authority })
+        Some(Self { host, port, name, authority })
+            .filter(|it| !is_plain || it.is_loopback())
+            .ok_or_else(bad)
     }
 }
 
@@ -85,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_https_hosts_and_nothing_else() {
+    fn endpoints_are_https_hosts_or_on_this_machine() {
         let endpoint = Endpoint::parse("https://localhost:7420").unwrap();
         assert_eq!((endpoint.host.as_str(), endpoint.port), ("localhost", 7420));
         let endpoint = Endpoint::parse("https://[::1]:7421/").unwrap();
@@ -100,7 +117,7 @@ mod tests {
 
     #[test]
     fn an_endpoint_survives_its_text() {
-        for text in ["https://localhost:7420", "https://[::1]:7421", "https://broker.example"] {
+        for text in ["https://localhost:7420", "http://[::1]:7421", "https://broker.example"] {
             let endpoint = Endpoint::parse(text).unwrap();
             assert_eq!(endpoint.to_string(), text);
         }

@@ -14,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -79,7 +80,7 @@ impl Client {
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(ca_pem).collect();
         // A system's bundle has old ones that nobody can check against.
         roots.add_parsable_certificates(certificates.map_err(|_| ClientError::Ca)?);
-        if roots.is_empty() {
+        if roots.is_empty() && !endpoints.iter().all(Endpoint::is_plain) {
             return Err(ClientError::Ca);
         }
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -214,14 +215,19 @@ impl Connection {
         let endpoint = self.endpoint();
         let addresses = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port)).await;
         let mut stream = Err(NoConnection::Host);
-        for address in addresses.map_err(|_| NoConnection::Host)? {
+        // A password must not leave this machine in the clear, whatever `localhost` is said to be.
+        let is_safe = |address: &SocketAddr| !endpoint.is_plain() || address.ip().is_loopback();
+        for address in addresses.map_err(|_| NoConnection::Host)?.filter(is_safe) {
             stream = self.client.net.connect(address).await.map_err(NoConnection::from);
             if stream.is_ok() {
                 break;
             }
         }
-        let tls = self.client.tls.connect(endpoint.name.clone(), stream?).await?;
-        let shaken = http1::handshake(TokioIo::new(tls)).await;
+        let mut stream = stream?;
+        if let Some(name) = endpoint.name.clone() {
+            stream = Box::new(self.client.tls.connect(name, stream).await?);
+        }
+        let shaken = http1::handshake(TokioIo::new(stream)).await;
         let (open, connection) = shaken.map_err(|_| NoConnection::NoBroker)?;
         self.client.spawn.task(Box::pin(async move {
             // What goes wrong here is what the request is answered with.

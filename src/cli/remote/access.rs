@@ -140,7 +140,8 @@ fn choose(said: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Remot
     // A session is shown to the nodes it was opened at, and to whoever the same cluster's own
     // certificate vouches for; to nobody else, whatever endpoint is asked.
     let known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
-    let is_theirs = ca == profile.ca && (known || ca.is_some());
+    let is_vouched = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain);
+    let is_theirs = ca == profile.ca && (known || is_vouched);
     let (username, token) = match said.token {
         Some(token) => (None, Some(token)),
         None => (Some(profile.username), is_theirs.then_some(profile.token)),
@@ -174,7 +175,7 @@ mod tests {
     use super::*;
 
     fn endpoint(host: &str) -> Endpoint {
-        Endpoint::parse(&format!("https://{host}")).unwrap()
+        Endpoint::parse(host).or_else(|_| Endpoint::parse(&format!("https://{host}"))).unwrap()
     }
 
     /// Whether the profile's token is shown to `host`.
@@ -199,6 +200,7 @@ mod tests {
         assert!(!is_shown("three", None, None), "anybody has a certificate of the system's");
         assert!(!is_shown("three", Some("other"), Some("own")));
         assert!(!is_shown("two", Some("other"), None));
+        assert!(!is_shown("http://localhost:1", None, Some("own")), "it shows no certificate");
     }
 
     #[test]

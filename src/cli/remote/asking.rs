@@ -162,7 +162,8 @@ impl From<Failed> for Ends {
 impl RemoteBroker {
     pub(super) fn new(access: RemoteAccess, output: Output) -> anyhow::Result<Self> {
         let RemoteAccess { endpoints, ca, username, token, .. } = access;
-        let ca = ca.map_or_else(system_ca, Ok)?;
+        let is_plain = endpoints.iter().all(Endpoint::is_plain);
+        let ca = if is_plain { String::new() } else { ca.map_or_else(system_ca, Ok)? };
         let count = endpoints.len();
         let client =
             Client::new(Arc::new(SystemNet), Arc::new(SystemSpawn), endpoints, ca.as_bytes())?;
