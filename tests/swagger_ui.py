@@ -212,6 +212,13 @@ class Ui:
 
 def reading(ui, screenshot):
     """While a request is tried its fields are in sight, its examples have names, and its errors are folded."""
+    ui.page.locator(".information-container").get_by_role("link", name="ack_message").click()
+    expect(ui.block("ack_message").locator("button.execute")).to_be_visible(timeout=STEP_MS)
+    expect(ui.block("ack_message")).to_be_in_viewport()
+    want(len(ui.page.context.pages) == 1, "a step of the introduction has opened another tab")
+    ui.close("ack_message")
+    expect(ui.open("stream_messages").get_by_text("Execute shows nothing here")).to_be_visible()
+    ui.close("stream_messages")
     block = ui.open("send_messages")
     expect(block.get_by_role("cell", name="messages[].delay_seconds", exact=True)).to_be_visible()
     examples = block.locator(".opblock-section-request-body select.examples-select-element")

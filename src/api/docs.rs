@@ -21,7 +21,19 @@ const STYLE: &str = "\
     .swagger-ui .opblock .opblock-summary-operation-id\
     {white-space:nowrap;word-break:normal;flex:none;max-width:none}\
     @media(max-width:760px){.swagger-ui .opblock .opblock-summary-operation-id{display:none}}\
-    .swagger-ui .renderedMarkdown code{padding:1px 4px}";
+    .swagger-ui .renderedMarkdown code{padding:1px 4px}.swagger-ui .renderedMarkdown a code{text-decoration:underline}";
+
+/// Opens an operation that the introduction names on the same page: a new tab would not have the credentials.
+const FOLLOW_LINKS: &str = "\
+    document.addEventListener('click', event => {\n  \
+      const link = event.target.closest('.information-container a[href*=\"#/\"]');\n  \
+      if (!link) return;\n  \
+      event.preventDefault();\n  \
+      const [, tag, id] = link.hash.split('/');\n  \
+      page.layoutActions.show(['operations-tag', tag], true);\n  \
+      page.layoutActions.show(['operations', tag, id], true);\n  \
+      setTimeout(() => document.getElementById(`operations-${tag}-${id}`)?.scrollIntoView());\n\
+    });\n";
 
 /// The style of the pages of text.
 const PLAIN_STYLE: &str = "\
@@ -168,8 +180,8 @@ fn page(title: &str, spec_json: &str) -> (String, [String; 2]) {
     // A closing tag inside the script would end it.
     let spec = reading::for_people(spec_json).replace("</", "<\\/");
     let start = format!(
-        "\nSwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
-        displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n"
+        "\nconst page = SwaggerUIBundle({{\n  dom_id: '#ui',\n  spec: {spec},\n  validatorUrl: null,\n  deepLinking: true,\n  \
+        displayOperationId: true,\n  tryItOutEnabled: true,\n  displayRequestDuration: true\n}});\n{FOLLOW_LINKS}"
     );
     // A browser changes these characters before it hashes a script.
     let script = script.replace("\r\n", "\n").replace('\0', "\u{fffd}");

@@ -3,10 +3,14 @@
 
 use serde_yaml_ng::{Mapping, Value};
 
+/// What a person has to know before trying an event stream.
+const ENDLESS: &str = "**Execute shows nothing here**, as this page waits for the end of an answer. Try it with `curl -N`.";
+
 /// A document for the page, from its JSON.
 pub(super) fn for_people(json: &str) -> String {
     let whole: Value = serde_json::from_str(json).expect("the document is JSON");
     let mut page = whole.clone();
+    page["info"]["description"] = with_links(&whole).into();
     let paths = page["paths"].as_mapping_mut().into_iter().flat_map(Mapping::values_mut);
     for operation in paths.filter_map(Value::as_mapping_mut).flat_map(Mapping::values_mut) {
         if let Some(body) = operation.get_mut("requestBody") {
@@ -15,11 +19,29 @@ pub(super) fn for_people(json: &str) -> String {
                 body["description"] = format!("| field | meaning |\n| --- | --- |\n{rows}").into();
             }
         }
+        if operation["responses"]["200"]["content"].get("text/event-stream").is_some() {
+            let about = operation["description"].as_str().unwrap_or_default();
+            operation["description"] = format!("{ENDLESS}\n\n{about}").into();
+        }
         if let Some(responses) = operation.get_mut("responses").and_then(Value::as_mapping_mut) {
             fold_errors(&whole, responses);
         }
     }
     serde_json::to_string(&page).expect("the document is plain data")
+}
+
+/// The introduction, in which the name of each operation leads to it.
+fn with_links(whole: &Value) -> String {
+    let mut text = whole["info"]["description"].as_str().unwrap_or_default().to_owned();
+    let paths = whole["paths"].as_mapping().into_iter().flat_map(Mapping::values);
+    for operation in paths.filter_map(Value::as_mapping).flat_map(Mapping::values) {
+        if let (Some(id), Some(tag)) =
+            (operation["operationId"].as_str(), operation["tags"][0].as_str())
+        {
+            text = text.replace(&format!("`{id}`"), &format!("[`{id}`](#/{tag}/{id})"));
+        }
+    }
+    text
 }
 
 /// The value that a `$ref` names, or the value itself.
