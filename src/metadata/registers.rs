@@ -300,14 +300,20 @@ fn revokes(current: &Record, next: &Record) -> bool {
     }
 }
 
-/// The class of a write. One that ends something may use the reserve: it must work on a full disk [R9].
+/// The class of a write. One that ends something, or adds nothing, may use the reserve: it must work on a full
+/// disk [R9].
 pub(super) fn class_of(current: Option<&Record>, next: &Record) -> WriteClass {
     let of_queue = |record: &Record| record.queue().map_or(0, |queue| queue.grants.len());
     let of_topic = |record: &Record| record.topic().map_or(0, |topic| topic.grants.len());
     let grants = |record| of_queue(record) + of_topic(record);
     let ends = match &next.value {
         _ if next.state != RecordState::Live => true,
-        _ if current.is_some_and(|current| grants(next) < grants(current)) => true,
+        // A purge, a shorter retention and the removal of a reader all change a record that is there.
+        _ if current
+            .is_some_and(|it| it.state == RecordState::Live && grants(next) <= grants(it)) =>
+        {
+            true
+        }
         // A refused deletion: the queue must become live again, or no consumer can empty it.
         _ if current.is_some_and(|current| current.state == RecordState::Sealed) => true,
         // New members bring more disk space.

@@ -420,7 +420,12 @@ fn r9_what_ends_something_may_use_the_reserve() {
     granted.grants.insert(crate::protocol::record::Grantee::Everyone, grant);
     let granted = live(Value::Queue(granted));
     assert_eq!(class_of(Some(&granted), &live(queue(1, 1))), WriteClass::Reserve);
-    assert_eq!(class_of(Some(&granted), &granted), WriteClass::Growth);
+    assert_eq!(class_of(Some(&live(queue(1, 1))), &granted), WriteClass::Growth);
+    assert_eq!(
+        class_of(Some(&granted), &granted),
+        WriteClass::Reserve,
+        "a purge, or other settings"
+    );
     let row = Row { tag: rows::FORMAT, bytes: rows::encode(&granted).into() };
     assert_eq!(rows::decode(Kind::Queue, &row).unwrap(), granted);
 }
