@@ -467,6 +467,38 @@ def login_works_after_a_start_with_a_new_folder(node, _):
             assert done.returncode == 0, done.stderr
 
 
+@case()
+def ack_without_a_receipt_means_what_this_terminal_was_shown_last(node, queue):
+    queue.send("first", "second", "third")
+    near, far = pty.openpty()
+    seen = lambda verb, rest="", **more: shell(node, f"tertulia {verb} {queue.name} {rest}", stdout=far, **more).returncode
+    same([seen("receive"), seen("ack", start_new_session=True), seen("ack")], [0, 2, 0])
+    same([seen("receive"), seen("receive", "| cat"), seen("ack")], [0, 0, 2])
+    left = queue.browse()
+    same([(it["body"], it["state"]) for it in left], [("second", "leased"), ("third", "leased")])
+    same(seen("release", f"--id {left[0]['id']}"), 0)
+    same(bodies(queue.receive()), ["second"])
+
+
+@case()
+def the_command_line_speaks_plain_http_on_this_machine_alone(node, _):
+    with tempfile.TemporaryDirectory() as folder:
+        plain = subprocess.Popen([f"{node.data}-bin/tertulia", "--data-dir", folder, "--http-listen", "127.0.0.1:0"], text=True,
+                                 env={"TERTULIA_HTTP__TLS": "false"}, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        try:
+            url = next(line for line in plain.stdout if line.split()[:1] == ["API"]).split()[1].removesuffix("/v1")
+            done = shell(node, f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={folder}
+                tertulia user create alice --endpoint {url} --password-file - <<<'{PASSWORD}'
+                tertulia login alice --endpoint {url} --password-file - <<<'{PASSWORD}'
+                tertulia queue create q; tertulia send q hello; tertulia receive q --ack --body""")
+        finally:
+            plain.kill()
+            plain.wait()
+    assert url.startswith("http://") and done.stdout.endswith("hello"), done
+    refused = shell(node, "tertulia queue list --endpoint http://broker.example:7420")
+    assert refused.returncode == 2 and "only one on this machine" in refused.stderr, refused
+
+
 def fails(node, name):
     run, settings = CASES[name]
     try:

@@ -10,6 +10,7 @@ mod asking;
 mod cluster;
 mod grants;
 mod keys;
+mod last_received;
 mod lines;
 mod login;
 mod looking;
@@ -128,6 +129,9 @@ pub(super) fn run(verb: RemoteVerb) -> Result<(), Ends> {
 
 async fn carry_out(verb: RemoteVerb) -> Result<(), Ends> {
     let broker = |access: &AccessFlags| RemoteBroker::new(access.access()?, access.output);
+    let last = |access: &AccessFlags| {
+        last_received::LastReceived::beside(access.profile().ok().as_deref())
+    };
     let (order, access) = match verb {
         RemoteVerb::Login(asks) => return login::login(asks.what, &asks.access).await,
         RemoteVerb::Logout(asks) => return login::logout(&asks.access).await,
@@ -138,16 +142,19 @@ async fn carry_out(verb: RemoteVerb) -> Result<(), Ends> {
             return sending::publish(&mut broker(&asks.access)?, asks.what).await;
         }
         RemoteVerb::Receive(asks) => {
-            return receiving::receive(&mut broker(&asks.access)?, asks.what).await;
+            return receiving::receive(&mut broker(&asks.access)?, asks.what, &last(&asks.access))
+                .await;
         }
         RemoteVerb::Ack(asks) => {
-            return settling::ack(&mut broker(&asks.access)?, asks.what).await;
+            return settling::ack(&mut broker(&asks.access)?, asks.what, &last(&asks.access)).await;
         }
         RemoteVerb::Release(asks) => {
-            return settling::release(&mut broker(&asks.access)?, asks.what).await;
+            return settling::release(&mut broker(&asks.access)?, asks.what, &last(&asks.access))
+                .await;
         }
         RemoteVerb::Extend(asks) => {
-            return settling::extend(&mut broker(&asks.access)?, asks.what).await;
+            return settling::extend(&mut broker(&asks.access)?, asks.what, &last(&asks.access))
+                .await;
         }
         RemoteVerb::Cluster(asks) => match asks.what {
             ClusterVerb::Change(verb) => (verb.order(), asks.access),

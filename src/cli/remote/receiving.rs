@@ -4,6 +4,7 @@ use super::super::serve::{asked, print};
 use super::super::{Ends, FAILURE, NOTHING};
 use super::access::Output;
 use super::asking::{Failed, RemoteBroker};
+use super::last_received::LastReceived;
 use super::output::{show, show_aside, unread};
 use super::sending::fresh_key;
 use super::settling::{complaint, each, verdicts};
@@ -87,7 +88,12 @@ pub(super) struct ReceiveFlags {
 }
 
 /// `tertulia receive`.
-pub(super) async fn receive(broker: &mut RemoteBroker, flags: ReceiveFlags) -> Result<(), Ends> {
+pub(super) async fn receive(
+    broker: &mut RemoteBroker,
+    flags: ReceiveFlags,
+    last: &LastReceived,
+) -> Result<(), Ends> {
+    last.forget();
     if flags.follow {
         return follow(broker, &flags).await;
     }
@@ -110,6 +116,9 @@ pub(super) async fn receive(broker: &mut RemoteBroker, flags: ReceiveFlags) -> R
     hand_over(broker, &flags, &parts, &receipts(messages)).await?;
     if messages.is_empty() {
         return Err(Ends::with(NOTHING, anyhow!("{} has no message for you", flags.source)));
+    }
+    if !flags.ack {
+        last.remember(&flags.source, receipts(messages));
     }
     Ok(())
 }

@@ -3,9 +3,10 @@
 //! All go by the route that takes many receipts in its body: so no receipt is in a URL, which
 //! proxies write into their logs.
 
-use super::super::Ends;
+use super::super::{Ends, USAGE};
 use super::asking::RemoteBroker;
-use super::words::{Source, seconds};
+use super::last_received::LastReceived;
+use super::words::{Source, id, seconds};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use hyper::Method;
@@ -16,14 +17,16 @@ pub(super) struct Receipts {
     /// A queue, or a subscription as TOPIC/NAME
     #[arg(value_parser = Source::parse)]
     source: Source,
-    /// What `receive` showed with the message; `-` reads receipts from standard input, one a line
-    #[arg(value_name = "RECEIPT", required = true)]
+    /// What `receive` showed with the message; `-` reads receipts from standard input, one a line [default: all
+    /// that the last `receive` showed on this terminal]
+    #[arg(value_name = "RECEIPT")]
     receipts: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  tertulia ack orders
   tertulia ack orders AQ9hc3Nlc…
   tertulia receive orders --max 10 -o json | jq -r '.messages[].receipt' | tertulia ack orders -")]
 pub(super) struct AckFlags {
@@ -35,10 +38,14 @@ pub(super) struct AckFlags {
 #[command(after_help = "\
 Examples:
   tertulia release orders AQ9hc3Nlc…
-  tertulia release orders AQ9hc3Nlc… --failed --reason 'out of milk'")]
+  tertulia release orders AQ9hc3Nlc… --failed --reason 'out of milk'
+  tertulia release orders --id AAEC… --failed")]
 pub(super) struct ReleaseFlags {
     #[command(flatten)]
     receipts: Receipts,
+    /// End the lease on the message with this id, whoever holds it; needs the right `manage`
+    #[arg(long, value_name = "ID", conflicts_with = "receipts", allow_hyphen_values = true, value_parser = id)]
+    id: Option<String>,
     /// The work failed: counts towards the queue's --max-failures
     #[arg(long, conflicts_with = "poison")]
     failed: bool,
@@ -64,14 +71,21 @@ pub(super) struct ExtendFlags {
 }
 
 /// `tertulia ack`.
-pub(super) async fn ack(broker: &mut RemoteBroker, flags: AckFlags) -> Result<(), Ends> {
-    let (source, receipts) = flags.receipts.read()?;
+pub(super) async fn ack(
+    broker: &mut RemoteBroker,
+    flags: AckFlags,
+    last: &LastReceived,
+) -> Result<(), Ends> {
+    let (source, receipts) = flags.receipts.read(last)?;
     settle(broker, &source, json!({ "ack": receipts }), "acknowledged").await
 }
 
 /// `tertulia release`.
-pub(super) async fn release(broker: &mut RemoteBroker, flags: ReleaseFlags) -> Result<(), Ends> {
-    let (source, receipts) = flags.receipts.read()?;
+pub(super) async fn release(
+    broker: &mut RemoteBroker,
+    flags: ReleaseFlags,
+    last: &LastReceived,
+) -> Result<(), Ends> {
     let outcome = match (flags.poison, flags.failed) {
         (true, _) => "poison",
         (false, true) => "failed",
@@ -84,12 +98,23 @@ pub(super) async fn release(broker: &mut RemoteBroker, flags: ReleaseFlags) -> R
     if let Some(delay) = flags.delay {
         release["delay_seconds"] = json!(delay);
     }
+    if let Some(id) = flags.id {
+        let path = flags.receipts.source.path(&format!("messages/{id}/releases"));
+        // Asked again, it could end the lease of the next consumer.
+        broker.ask_json(Method::POST, &path, Some(&release), false).await?;
+        return broker.tell(&json!({ "id": id }), |_| "1 message is given back\n".to_owned());
+    }
+    let (source, receipts) = flags.receipts.read(last)?;
     settle(broker, &source, json!({ "release": each(&receipts, &release) }), "given back").await
 }
 
 /// `tertulia extend`.
-pub(super) async fn extend(broker: &mut RemoteBroker, flags: ExtendFlags) -> Result<(), Ends> {
-    let (source, receipts) = flags.receipts.read()?;
+pub(super) async fn extend(
+    broker: &mut RemoteBroker,
+    flags: ExtendFlags,
+    last: &LastReceived,
+) -> Result<(), Ends> {
+    let (source, receipts) = flags.receipts.read(last)?;
     let lease = json!({ "lease_seconds": flags.lease });
     settle(broker, &source, json!({ "extend": each(&receipts, &lease) }), "extended").await
 }
@@ -105,7 +130,17 @@ pub(super) fn each(receipts: &[String], wish: &Value) -> Vec<Value> {
 }
 
 impl Receipts {
-    fn read(self) -> Result<(Source, Vec<String>), Ends> {
+    fn read(self, last: &LastReceived) -> Result<(Source, Vec<String>), Ends> {
+        if self.receipts.is_empty() {
+            let source = self.source;
+            let none = || {
+                anyhow!(
+                    "name a receipt: the last `receive` on this terminal showed no message of {source}"
+                )
+            };
+            let receipts = last.receipts(&source).ok_or_else(|| Ends::with(USAGE, none()))?;
+            return Ok((source, receipts));
+        }
         if self.receipts != ["-"] {
             return Ok((self.source, self.receipts));
         }
