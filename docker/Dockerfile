@@ -12,9 +12,9 @@ FROM debian:bookworm-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl \
     && rm -rf /var/lib/apt/lists/*
-# Volumes that are mounted here begin as theirs who run the node.
+# A new volume belongs to the node's user. Group 0 may write too: platforms that choose the user id keep that group.
 RUN useradd --system --uid 10001 tertulia \
-    && install -d -o tertulia -m 0700 /data \
+    && install -d -o tertulia -g 0 -m 0770 /data \
     && install -d -o tertulia -m 0755 /trust
 COPY --from=build /usr/local/bin/tertulia /usr/local/bin/tertulia
 USER 10001

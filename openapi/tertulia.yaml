@@ -2110,6 +2110,79 @@ paths:
           $ref: '#/components/responses/500_internal'
         '503':
           $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/queues/{queue}/messages/{message_id}/releases:
+    post:
+      tags:
+      - messages
+      summary: End a consumer's lease
+      description: |-
+        Like `release_message`, without the receipt: for a consumer that has died or hangs. If it still works, the next consumer works beside it, and its receipt is answered `lease-lost`. A repeated call may end the lease of that next consumer.
+
+        Needs: the right `manage` on the queue; owner and administrators have it.
+      operationId: end_lease
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: queue
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The queue's name.
+        required: true
+        example: orders
+      - name: message_id
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9_-]+$
+        in: path
+        description: 'The message''s id: paste yours.'
+        required: true
+        example: Xk2abcdefgh
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ReleaseRequest'
+            example:
+              outcome: failed
+              reason: its consumer is gone
+        required: false
+      responses:
+        '204':
+          description: The message is given back.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+        '400':
+          $ref: '#/components/responses/400_malformed'
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
+        '404':
+          $ref: '#/components/responses/404_queue-not-found_message-not-found'
+        '408':
+          $ref: '#/components/responses/408_body-timeout'
+        '409':
+          $ref: '#/components/responses/409_not-leased'
+        '413':
+          $ref: '#/components/responses/413_too-large'
+        '415':
+          $ref: '#/components/responses/415_unsupported-media-type'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
   /v1/queues/{queue}/leases:
     post:
       tags:
@@ -4197,6 +4270,89 @@ paths:
           $ref: '#/components/responses/404_topic-not-found_subscription-not-found_message-not-found'
         '409':
           $ref: '#/components/responses/409_delivers-to-queue'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/topics/{topic}/subscriptions/{subscription}/messages/{message_id}/releases:
+    post:
+      tags:
+      - subscriptions
+      summary: End a consumer's lease in a subscription
+      description: |-
+        As `end_lease` does in a queue.
+
+        Needs: the subscription's creator, or an administrator.
+      operationId: end_subscription_lease
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: topic
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The topic's name.
+        required: true
+        example: news
+      - name: subscription
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The subscription's name.
+        required: true
+        example: sports
+      - name: message_id
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9_-]+$
+        in: path
+        description: 'The message''s id: paste yours.'
+        required: true
+        example: Xk2abcdefgh
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/ReleaseRequest'
+            example:
+              outcome: failed
+              reason: its consumer is gone
+        required: false
+      responses:
+        '204':
+          description: The message is given back.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+        '400':
+          $ref: '#/components/responses/400_malformed'
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden_not-owner'
+        '404':
+          $ref: '#/components/responses/404_topic-not-found_subscription-not-found_message-not-found'
+        '408':
+          $ref: '#/components/responses/408_body-timeout'
+        '409':
+          $ref: '#/components/responses/409_not-leased_delivers-to-queue'
+        '413':
+          $ref: '#/components/responses/413_too-large'
+        '415':
+          $ref: '#/components/responses/415_unsupported-media-type'
         '422':
           $ref: '#/components/responses/422_validation'
         '429':
@@ -7618,6 +7774,35 @@ components:
           examples:
             not-empty:
               $ref: '#/components/examples/not-empty'
+    409_not-leased:
+      description: '`not-leased`: The message is not leased.'
+      headers:
+        X-Request-Id:
+          $ref: '#/components/headers/X-Request-Id'
+      content:
+        application/problem+json:
+          schema:
+            $ref: '#/components/schemas/Problem'
+          examples:
+            not-leased:
+              $ref: '#/components/examples/not-leased'
+    409_not-leased_delivers-to-queue:
+      description: |-
+        `not-leased`: The message is not leased.
+
+        `delivers-to-queue`: The subscription delivers into a queue.
+      headers:
+        X-Request-Id:
+          $ref: '#/components/headers/X-Request-Id'
+      content:
+        application/problem+json:
+          schema:
+            $ref: '#/components/schemas/Problem'
+          examples:
+            not-leased:
+              $ref: '#/components/examples/not-leased'
+            delivers-to-queue:
+              $ref: '#/components/examples/delivers-to-queue'
     409_still-owns:
       description: '`still-owns`: The user still owns queues or topics.'
       headers:
@@ -8086,6 +8271,17 @@ components:
         status: 409
         detail: the message is not delayed
         code: not-delayed
+        request_id: Zm9vYmFyYmF6cXV4MTIzNA
+        node: 5f0c1d2e3a4b5c6d
+        retryable: false
+    not-leased:
+      summary: The message is not leased
+      value:
+        type: https://tertulia.dev/problems/not-leased
+        title: The message is not leased
+        status: 409
+        detail: the message is not leased
+        code: not-leased
         request_id: Zm9vYmFyYmF6cXV4MTIzNA
         node: 5f0c1d2e3a4b5c6d
         retryable: false

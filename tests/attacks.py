@@ -17,7 +17,7 @@ PASSWORD = "correct horse"
 STRANGER, USER, BUFFERS = (32 + 16) // 2 * MIB, 768 // 2 * MIB, 512 // 2 * MIB
 # Buffers of a connection, and what the allocator and the store's caches keep whoever is the client.
 CONNECTION, IDLE_CONNECTION, SLACK = 200 << 10, 32 << 10, 64 * MIB
-HASHES, CACHES = 2 * 128 * MIB, (64 + 64 + 64 + 32) * MIB
+HASHES, CACHES = 2 * 32 * MIB, (64 + 64 + 64 + 32) * MIB
 # The victim's p99 may be ten times the calm one. Below this many seconds it measures the machine's scheduler.
 # On an idle machine, ATTACKS_CALM_P99_MIN=0 checks the bound without that floor.
 CALM_P99_MIN = float(os.environ.get("ATTACKS_CALM_P99_MIN", 0.025))

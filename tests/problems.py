@@ -1079,6 +1079,7 @@ def by_hand(client, alice):
     client.problem("validation", "GET", f"{at}/messages?state=dead&cursor={page['next_cursor']}",
                    auth=alice, field="query.cursor")
     client.ok(200, "GET", f"{at}/messages/{ids[0]}", auth=alice)
+    client.problem("not-leased", "POST", f"{at}/messages/{ids[0]}/releases", None, alice)
     client.problem("not-delayed", "PATCH", f"{at}/messages/{ids[0]}", {"delay_seconds": 60}, alice)
     ids[1] = client.ok(200, "PATCH", f"{at}/messages/{ids[1]}", {"delay_seconds": 60}, alice).json["id"]
     client.ok(204, "DELETE", f"{at}/messages/{ids[1]}", auth=alice)

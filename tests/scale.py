@@ -29,13 +29,13 @@ PHRASE = "a phrase as long as it likes"
 BATCH = 100
 # A user may have so many.
 QUEUES_PER_USER = 10_000
-BODY = "x" * 1024
 
 
 def args():
     parse = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parse.add_argument("binary")
     parse.add_argument("--messages", type=int, default=1_000_000)
+    parse.add_argument("--size", type=int, default=1024, help="bytes of each message")
     parse.add_argument("--queues", type=int, default=100_000)
     parse.add_argument("--polls", type=int, default=10_000)
     parse.add_argument("--receives", type=int, default=3_000, help="timed receives at the head")
@@ -157,7 +157,7 @@ def receive(client):
 def long_queue(node, given):
     token = user(node, "sender")
     Client(node, token).call("PUT", "/v1/queues/long", {}, 201)
-    batch = json.dumps({"messages": [{"body": BODY}] * BATCH}).encode()
+    batch = json.dumps({"messages": [{"body": "x" * given.size}] * BATCH}).encode()
 
     def send(first, last):
         client = Client(node, token)
@@ -171,7 +171,7 @@ def long_queue(node, given):
     rss, peak = node.rss_mib()
     tell("memory, messages waiting", rss, "MiB", given.messages_mib)
     tell("memory, messages waiting, peak", peak, "MiB")
-    size = sum(file.stat().st_blocks * 512 for file in os.scandir(f"{node.folder}/data/store"))
+    size = sum(os.stat(f"{node.folder}/data/store/{name}").st_blocks * 512 for name in ("tables.redb", "journal"))
     tell("store", size / (1 << 20), "MiB")
 
     def timed(label, bound):

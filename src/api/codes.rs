@@ -67,6 +67,7 @@ codes! {
     STILL_OWNS = "still-owns", 409, "The user still owns queues or topics";
     DRAINING = "draining", 409, "The queue is being drained";
     NOT_DELAYED = "not-delayed", 409, "The message is not delayed";
+    NOT_LEASED = "not-leased", 409, "The message is not leased";
     DELIVERS_TO_QUEUE = "delivers-to-queue", 409, "The subscription delivers into a queue";
     LAYOUT_CHANGED = "layout-changed", 409, "Another change of the layout is under way";
     WOULD_LOSE_DATA = "would-lose-data", 409, "Messages may be lost for good";

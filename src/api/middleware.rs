@@ -14,7 +14,7 @@ use super::problem::{self, Problem};
 use super::run_to_end::RunningHandler;
 use super::spec::operations::Operation;
 use super::spec::routes::{self, MatchedPath};
-use super::{ApiState, site, spec};
+use super::{ApiState, Readiness, site, spec};
 use crate::base::ids::RequesterId;
 use crate::base::limits::{OPERATION_TIME, PARAMETERS_MAX};
 use crate::base::memory::{Account, Reservation};
@@ -72,7 +72,7 @@ impl Endpoint for Front {
         let is_strict = *request.scheme() == Scheme::HTTPS && !site::names_loopback(&request);
         let is_browser =
             request.headers().keys().any(|name| name.as_str().starts_with("sec-fetch-"));
-        let mut held = None;
+        let (mut held, is_http_1) = (None, request.version() == Version::HTTP_11);
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
             None => self.answer(&mut request, &here, route, &mut held).await,
@@ -85,6 +85,11 @@ impl Endpoint for Front {
         if response.status() == StatusCode::UNAUTHORIZED && !is_browser {
             let basic = HeaderValue::from_static("Basic realm=\"tertulia\", charset=\"UTF-8\"");
             response.headers_mut().append(WWW_AUTHENTICATE, basic);
+        }
+        // If the node closed the connection later, the client's next request could be on its way just then.
+        let is_last = is_http_1 && *self.app.ready.borrow() == Readiness::Stopping;
+        if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         finish(&mut response, &here, origin, is_strict);
         observe(&method, route, &here, response.status(), started);
@@ -363,12 +368,13 @@ fn observe(
     let user = here.user.get().map_or("-", String::as_str);
     let duration_us = elapsed.as_micros();
     let request_id = here.request_id.as_str();
-    // Successful requests for messages are logged for debugging only: metrics count them, and a line for
-    // each would cost more than the work.
-    if status < 400 && here.is_about_messages() {
-        tracing::debug!(method, route, status, user, duration_us, request_id, "request");
+    // Probes, scrapes and successful requests for messages are logged for debugging only: metrics count them, and
+    // a line for each would cost more than the work.
+    let is_routine = here.is_about_messages() || route == "/metrics";
+    if here.is_probe() || (status < 400 && is_routine) {
+        tracing::debug!(method, route, status, user, address = %here.address, duration_us, request_id, "request");
     } else {
-        tracing::info!(method, route, status, user, duration_us, request_id, "request");
+        tracing::info!(method, route, status, user, address = %here.address, duration_us, request_id, "request");
     }
 }
 

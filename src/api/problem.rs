@@ -295,6 +295,10 @@ fn from_state(refusal: Refusal) -> Problem {
             codes::NOT_DELAYED,
             "it is due, or was received before; to put it off, receive it and release it with delay_seconds",
         ),
+        Refusal::NotLeased => Problem::new(
+            codes::NOT_LEASED,
+            "no consumer holds it now; look at the message to see its state",
+        ),
         Refusal::LayoutChanged => Problem::new(
             codes::LAYOUT_CHANGED,
             "another change is under way, or the layout has changed meanwhile; look at it again",

@@ -14,6 +14,14 @@ pub enum Readiness {
     NotReady(String),
     /// Not as long as it is no member of the cluster.
     NotAMember(String),
+    /// It still does, but is about to end: clients should turn to other nodes.
+    Stopping,
+}
+
+impl Default for Readiness {
+    fn default() -> Self {
+        Self::Starting("the node is starting".to_owned())
+    }
 }
 
 impl Readiness {
@@ -25,6 +33,7 @@ impl Readiness {
             Self::Starting(why) => Some(Problem::new(codes::STARTING, why)),
             Self::NotReady(why) => Some(Problem::new(codes::NOT_READY, why)),
             Self::NotAMember(why) => Some(Problem::new(codes::NOT_A_MEMBER, why)),
+            Self::Stopping => Some(Problem::new(codes::NOT_READY, "the node is stopping")),
         }
     }
 }

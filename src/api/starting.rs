@@ -19,8 +19,8 @@ use tokio::sync::watch;
 
 /// Answers in the place of the API until there is one.
 pub struct Starting {
-    /// This node, named in problems.
-    pub node: NodeId,
+    /// This node, named in problems once its store has told the id.
+    pub node: OnceLock<NodeId>,
     /// Why it does not answer yet.
     pub ready: watch::Receiver<Readiness>,
     /// Writes the metrics in Prometheus' text format.
@@ -72,7 +72,7 @@ impl Starting {
     fn problem(&self, request_id: &str) -> Problem {
         let starting = || Problem::new(codes::STARTING, "the node is starting");
         let mut problem = self.ready.borrow().problem().unwrap_or_else(starting);
-        problem.node = self.node.to_string();
+        problem.node = self.node.get().map(NodeId::to_string).unwrap_or_default();
         request_id.clone_into(&mut problem.request_id);
         problem
     }
@@ -108,7 +108,7 @@ mod tests {
     async fn until_the_api_is_there_it_says_that_the_node_is_starting_and_why() {
         let (_ready, watched) = watch::channel(Readiness::Starting("b:1 does not answer".into()));
         let starting = Arc::new(Starting {
-            node: NodeId(7),
+            node: NodeId(7).into(),
             ready: watched,
             metrics: Arc::new(|| "up 1\n".to_owned()),
             metrics_access: MetricsAccess::All,

@@ -243,7 +243,7 @@ pub const RATE_ENTRIES_MAX: usize = 100_000;
 pub const SWEEP_LATE_MS: u64 = 24 * 3_600 * 1_000;
 /// Ended sessions and API keys whose records are freed in one go.
 pub const SWEEP_BATCH_MAX: usize = 500;
-/// Passwords being hashed at once: each takes 128 MiB and a core. Metric
+/// Passwords being hashed at once: each takes 32 MiB and a core. Metric
 /// `tertulia_password_hashes_total`.
 pub const PASSWORD_HASHES_AT_ONCE: usize = 2;
 /// Passwords waiting to be hashed; above it 503 `overloaded`.
@@ -285,6 +285,21 @@ pub const SPARSE_SEGMENTS_MAX: usize = 4;
 /// Bytes of free disk below which sends are refused with 503 `overloaded`; settles and deletes go
 /// on. Setting `store.reserve_bytes`. Metric `tertulia_store_free_bytes`.
 pub const DISK_RESERVE_BYTES: u64 = 256 << 20;
+/// With less room than so many reserves a node reports its disk as nearly full. Metric `tertulia_store_low`.
+pub const DISK_LOW_RESERVES: u64 = 4;
+/// Bytes of log lines that wait to be written; further lines are dropped. Metric
+/// `tertulia_log_lines_dropped_total`.
+pub const LOG_WAITING_BYTES_MAX: usize = 1 << 20;
+/// Time within which a refusal or a warning is logged once; its repeats are counted.
+pub const LOG_REPEAT_TIME: Duration = Duration::from_secs(60);
+/// Different refusals or warnings of one kind that are logged within that time; the others are counted together.
+pub const LOG_VARIANTS_MAX: usize = 256;
+/// Queues and subscriptions that one answer of `/metrics` names: those with the most messages. Metric
+/// `tertulia_queues_left_out`.
+pub const METRICS_QUEUES_MAX: usize = 200;
+/// Time for which a member that is told to end is not ready and still answers, so that a load balancer turns away
+/// from it first. Setting `shutdown.notice_seconds`.
+pub const NOTICE_TIME: Duration = Duration::from_secs(2);
 /// Bytes of the page cache. Setting `store.cache_bytes`.
 pub const CACHE_BYTES: usize = 64 << 20;
 /// Queues and topics whose state is kept in memory while they are not in use; those in use may be more.

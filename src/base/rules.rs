@@ -142,10 +142,17 @@ rules! {
         /// The caller's rights are checked again when a message comes.
         WaitersAreJudgedAgain = "R45",
     }
-    /// Rules of look-ups. A test of the broker keeps the news of records from a node, with the rule and without.
-    LOOK_UPS: 1 = {
+    /// Rules of look-ups. A test keeps a change from the node that is asked, with the rule and without.
+    LOOK_UPS: 2 = {
         /// "Not there" is answered only after the homes of the record were asked.
         DenialsAreConfirmed = "R41",
+        /// The lease that a manager ends is looked up at a majority of the replicas.
+        EndedLeasesAreFoundByMajority = "R57",
+    }
+    /// Rules of the store. A test opens a store without one of them.
+    STORAGE: 1 = {
+        /// A start reads the disk, and not what a failed fsync has left in the page cache.
+        StartsDistrustTheCache = "R56",
     }
 }
 

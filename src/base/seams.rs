@@ -7,6 +7,7 @@ pub use super::rng::Rng;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -61,12 +62,28 @@ pub trait Net: Send + Sync {
     fn bind(&self, at: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 }
 
-/// The two files under a store. They are one thing: neither is of use without the other.
+/// The files under a store. The tables and the journal are one thing: neither is of use without the other.
 pub trait Disk: Send + Sync + std::fmt::Debug {
     /// The file of the tables.
     fn tables(&self) -> Arc<dyn BlockFile>;
     /// The file of the journal.
     fn journal(&self) -> Arc<dyn BlockFile>;
+    /// The file that keeps room for the other two.
+    fn ballast(&self) -> Arc<dyn BallastFile>;
+}
+
+/// A file without contents that occupies room on a disk, so that other programs cannot.
+pub trait BallastFile: Send + Sync + std::fmt::Debug {
+    /// Bytes that it occupies.
+    ///
+    /// # Errors
+    /// As the disk says.
+    fn bytes(&self) -> io::Result<u64>;
+    /// Takes room from the disk, or gives room back, until it occupies so many bytes.
+    ///
+    /// # Errors
+    /// As the disk says; not every file system can do it. It may have taken a part then.
+    fn resize(&self, bytes: u64) -> io::Result<()>;
 }
 
 /// A file of bytes that loses what was not synced when the power goes.
@@ -108,6 +125,11 @@ pub trait BlockFile: Send + Sync + std::fmt::Debug {
     /// # Errors
     /// As the disk says. After one, nothing written since the last success may be believed [R7].
     fn sync(&self) -> io::Result<()>;
+    /// Makes the next reads of a synced range come from the disk itself, and not from the operating system's cache.
+    ///
+    /// # Errors
+    /// As the disk says.
+    fn forget_cache(&self, range: Range<u64>) -> io::Result<()>;
     /// Bytes that can still be written to the disk it lies on.
     ///
     /// # Errors

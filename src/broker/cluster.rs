@@ -250,7 +250,13 @@ impl ClusterControl {
 pub fn problems_of(ailments: Ailments) -> Vec<String> {
     let Ailments { is_disk_full, damaged_streams: damaged, damaged_messages, .. } = ailments;
     let clock = problem_of_clock(ailments.seconds_ahead);
-    let full = "its disk is full up to the reserve: it stores nothing that is sent".to_owned();
+    let room = match (is_disk_full, ailments.is_disk_low) {
+        (true, _) => Some("its disk is full up to the reserve: it stores nothing that is sent"),
+        (false, true) => {
+            Some("its disk is nearly full: make room, or it soon stores nothing that is sent")
+        }
+        (false, false) => None,
+    };
     let damaged = match damaged {
         0 => None,
         1 => Some("a queue or topic is damaged on its disk; its log names it".to_owned()),
@@ -266,10 +272,7 @@ pub fn problems_of(ailments: Ailments) -> Vec<String> {
         "rows about users, names or the node itself were found damaged on its disk since it started: check the disk"
             .to_owned()
     });
-    [is_disk_full.then_some(full), metadata, damaged, messages, clock]
-        .into_iter()
-        .flatten()
-        .collect()
+    [room.map(str::to_owned), metadata, damaged, messages, clock].into_iter().flatten().collect()
 }
 
 fn problem_of_clock(seconds_ahead: i64) -> Option<String> {

@@ -90,6 +90,9 @@ pub enum Refusal {
     /// The message is due, or was received before: its time cannot be changed.
     #[error("the message is not delayed")]
     NotDelayed,
+    /// No consumer holds the message.
+    #[error("the message is not leased")]
+    NotLeased,
     /// Another change of the layout is under way, or the layout kept changing.
     #[error("the layout has changed, or is being changed")]
     LayoutChanged,

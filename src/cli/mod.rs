@@ -10,6 +10,7 @@ mod recovering;
 mod remote;
 mod secrets;
 mod serve;
+mod systemd;
 
 use crate::config::Overrides;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
@@ -154,15 +155,14 @@ pub fn run() -> u8 {
         Some(Verb::Bench(flags)) => bench::bench(&flags),
         Some(Verb::Completions { shell }) => completions(shell),
     };
-    match done {
-        Ok(()) => 0,
+    let (code, last_words) = match done {
+        Ok(()) => (0, String::new()),
         // Whoever read what was printed has read enough.
-        Err(Ends { code, error }) if is_broken_pipe(&error) => code,
-        Err(Ends { code, error }) => {
-            eprintln!("tertulia: {error:#}");
-            code
-        }
-    }
+        Err(Ends { code, error }) if is_broken_pipe(&error) => (code, String::new()),
+        Err(Ends { code, error }) => (code, format!("tertulia: {error:#}\n")),
+    };
+    crate::telemetry::end_log(&last_words);
+    code
 }
 
 /// Moves the flags that say which broker is meant behind the verb, where they belong: people write them first.

@@ -1,6 +1,6 @@
 //! `tertulia serve`: from settings to a running node, and down again.
 
-use super::{CONFIGURATION, Ends, FAILURE, FOLDER, ServeFlags, bench, remote};
+use super::{CONFIGURATION, Ends, FAILURE, FOLDER, ServeFlags, bench, remote, systemd};
 use crate::api::Readiness;
 use crate::base::rng::SystemRng;
 use crate::base::seams::{Clock as _, Spawn as _, SystemSpawn};
@@ -12,9 +12,8 @@ use crate::telemetry::{self, Lines};
 use anyhow::{Context as _, anyhow};
 use rustix::process::{Resource, Rlimit};
 use std::ffi::OsStr;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
@@ -164,17 +163,25 @@ fn parts(settings: &Settings) -> Result<Parts, Ends> {
             metrics.run_upkeep();
         }
     }));
-    let read = |path: &Path| {
-        let text = std::fs::read_to_string(path).map(Zeroizing::new);
-        text.with_context(|| path.display().to_string())
-            .map_err(|error| Ends { code: CONFIGURATION, error })
-    };
-    if let Some(admin) = &settings.auth.first_admin {
-        let text = read(&admin.password_file)?;
-        let password = text.trim_end_matches(['\r', '\n']);
-        parts.admin_password = Some(Zeroizing::new(password.to_owned()));
-    }
+    parts.spawn.task(Box::pin(systemd::report(parts.readiness.subscribe())));
+    parts.admin_password = admin_password(settings)?;
     Ok(parts)
+}
+
+/// The password of the configured administrator. Only the first start needs its file.
+fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, Ends> {
+    let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
+    let file = admin.password_file.display();
+    match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
+        Ok(text) => Ok(Some(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))),
+        Err(error)
+            if error.kind() == ErrorKind::NotFound && folder::has_data(&settings.data_dir) =>
+        {
+            tracing::info!(%file, "auth.admin_password_file is gone: no administrator is made");
+            Ok(None)
+        }
+        Err(error) => Err(Ends::with(CONFIGURATION, anyhow!("{file}: {error}"))),
+    }
 }
 
 async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
@@ -192,12 +199,10 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
     let ca =
         ClientCa::derive(&keys, &settings.cluster.name, &settings.http.certificate_names).pem();
     let data_dir = settings.data_dir.clone();
-    // In place before the listener opens: whoever connects can trust it already. But not before
-    // the data is known to belong to this secret.
-    parts.before_listening = Some(Box::new(move |lacks_admin| {
+    // Not before the data is known to belong to this secret.
+    parts.before_serving = Some(Box::new(move |lacks_admin| {
         let write = |name, text: &str, mode| {
-            folder::replace(&data_dir.join(name), text.as_bytes(), mode)
-                .map_err(|it| it.to_string())
+            folder::publish(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
         };
         if lacks_admin {
             write(folder::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
@@ -217,17 +222,28 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
     let greets_and_looks = async {
         // The others answer within moments, or it is said that they do not.
         node.ready_within(WELCOME_WAIT).await;
-        // Nobody may be reading: that is no reason to end.
-        let _ = print(welcome(&settings, &node));
+        // Nobody may be reading: that is no reason to end, nor to wait.
+        let text = welcome(&settings, &node);
+        SystemSpawn.blocking(Box::new(move || drop(print(text))));
         tokio::join!(looking(&node, hangup), retire_setup_token(&settings, &node));
     };
-    tokio::select! {
-        () = asked(&mut terminate, &mut interrupt) => {}
-        () = left_alone.cancelled() => {}
+    // A person at the terminal, or the process that started this one, has no load balancer to wait for.
+    let notice = tokio::select! {
+        _ = terminate.recv() => settings.shutdown.notice,
+        _ = interrupt.recv() => Some(Duration::ZERO),
+        () = left_alone.cancelled() => Some(Duration::ZERO),
         why = node.must_end() => return Err(Ends::with(FAILURE, anyhow!(why))),
-        () = greets_and_looks => {}
-    }
-    unless_told_again((&mut terminate, &mut interrupt), node.stop()).await
+        () = greets_and_looks => None,
+    };
+    let ending = async {
+        tokio::select! {
+            () = node.give_notice(notice) => {}
+            why = node.must_end() => return Err(Ends::with(FAILURE, anyhow!(why))),
+        }
+        node.stop().await;
+        Ok(())
+    };
+    unless_told_again((&mut terminate, &mut interrupt), ending).await?
 }
 
 /// Starts the node. It may wait for long until its cluster is born: it is told to end even then, and has
@@ -273,6 +289,7 @@ fn begin_anew(settings: &Settings, why: &StartError) -> Ends {
         };
     tracing::warn!(%why, aside = %aside.display(), "the store is set aside; the node begins anew");
     let program = std::env::current_exe().unwrap_or_else(|_| "tertulia".into());
+    telemetry::end_log("");
     let error = Command::new(program).args(std::env::args_os().skip(1)).exec();
     Ends::with(FAILURE, anyhow!("the node cannot begin anew: {error}; start it again"))
 }
@@ -357,7 +374,7 @@ fn welcome(settings: &Settings, node: &Node) -> String {
         Readiness::NotReady(why) | Readiness::Starting(why) => {
             format!("Tertulia {VERSION} runs, and is not ready yet: {why}.\n\n")
         }
-        Readiness::Ready => format!("Tertulia {VERSION} is ready.\n\n"),
+        Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
     };
     text += &format!("  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
     if own {

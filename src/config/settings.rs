@@ -178,6 +178,9 @@ pub struct StoreSettings {
 /// The settings `shutdown.…`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShutdownSettings {
+    /// `shutdown.notice_seconds`: how long the node is not ready and still answers after SIGTERM, at most an hour.
+    /// `None`: `limits::NOTICE_TIME` if there are other members.
+    pub notice: Option<Duration>,
     /// `shutdown.grace_seconds`: what running requests get at the end, at most an hour.
     pub grace: Duration,
 }
@@ -224,7 +227,7 @@ impl Default for Settings {
                 segment_bytes: limits::SEGMENT_BYTES,
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
             },
-            shutdown: ShutdownSettings { grace: Duration::from_secs(10) },
+            shutdown: ShutdownSettings { notice: None, grace: Duration::from_secs(10) },
             log: LogSettings { format: LogFormat::Text, level: "info".to_owned() },
         }
     }
@@ -256,7 +259,13 @@ impl Settings {
         if raw.data_dir.as_os_str().is_empty() {
             return fault("data_dir", "an empty path", "name a folder");
         }
-        let grace_seconds = within("shutdown.grace_seconds", raw.shutdown.grace_seconds, 0, 3_600)?;
+        let time = |key, seconds| within(key, seconds, 0, 3_600).map(Duration::from_secs);
+        let notice = raw
+            .shutdown
+            .notice_seconds
+            .map(|it| time("shutdown.notice_seconds", it))
+            .transpose()?;
+        let grace = time("shutdown.grace_seconds", raw.shutdown.grace_seconds)?;
         let http = check_http(&raw.http)?;
         Ok(Self {
             data_dir: raw.data_dir.clone(),
@@ -265,7 +274,7 @@ impl Settings {
             http,
             auth: check_auth(&raw.auth)?,
             store: check_store(&raw.store)?,
-            shutdown: ShutdownSettings { grace: Duration::from_secs(grace_seconds) },
+            shutdown: ShutdownSettings { notice, grace },
             log: check_log(&raw.log)?,
         })
     }

@@ -53,6 +53,7 @@ const KEYS: &[(&str, Form)] = &[
     ("store.cache_bytes", Form::Number),
     ("store.segment_bytes", Form::Number),
     ("store.reserve_bytes", Form::Number),
+    ("shutdown.notice_seconds", Form::Number),
     ("shutdown.grace_seconds", Form::Number),
     ("log.format", Form::Text),
     ("log.level", Form::Text),
@@ -168,6 +169,8 @@ raw! {
 raw! {
     /// The settings `shutdown.…` as they were given.
     RawShutdown {
+        /// `shutdown.notice_seconds`
+        notice_seconds: Option<u64>,
         /// `shutdown.grace_seconds`
         grace_seconds: u64,
     }

@@ -252,6 +252,7 @@ fn nonsense_is_refused_with_key_and_fix() {
         ("store.cache_bytes = 1", "store.cache_bytes", "1048576 to"),
         ("store.segment_bytes = 1", "store.segment_bytes", "1048576 to 67108864"),
         ("store.reserve_bytes = 1", "store.reserve_bytes", "33554432 to"),
+        ("shutdown.notice_seconds = 3601", "shutdown.notice_seconds", "0 to 3600"),
         ("shutdown.grace_seconds = 3601", "shutdown.grace_seconds", "0 to 3600"),
         ("log.format = \"xml\"", "log.format", "text or json"),
         ("log.level = \"infoo\"", "log.level", "error, warn"),

@@ -39,6 +39,8 @@ const AILMENTS: &str = "ails";
 pub struct Ailments {
     /// Its disk is full up to its reserve: it stores nothing that is sent.
     pub is_disk_full: bool,
+    /// Its disk is full, or will be soon.
+    pub is_disk_low: bool,
     /// Rows about users, names or the node itself were found damaged on its disk since it started.
     pub had_damaged_metadata: bool,
     /// Queues and topics that are damaged on its disk.
@@ -272,18 +274,21 @@ fn read_layout(text: &str) -> Option<ViewId> {
 fn write_ailments(ailments: Ailments) -> String {
     let Ailments { is_disk_full, damaged_streams, streams_to_copy, seconds_ahead, .. } = ailments;
     let (full, metadata) = (u8::from(is_disk_full), u8::from(ailments.had_damaged_metadata));
-    format!("{full}/{metadata}/{damaged_streams}/{streams_to_copy}/{seconds_ahead}")
+    let low = u8::from(ailments.is_disk_low);
+    format!("{full}/{low}/{metadata}/{damaged_streams}/{streams_to_copy}/{seconds_ahead}")
 }
 
 fn read_ailments(text: &str) -> Option<Ailments> {
     let mut parts = text.split('/');
     let mut next = || parts.next()?.parse::<u64>().ok();
-    let (is_disk_full, had_damaged_metadata) = (next()? == 1, next()? == 1);
+    let (is_disk_full, is_disk_low, had_damaged_metadata) =
+        (next()? == 1, next()? == 1, next()? == 1);
     let (damaged_streams, streams_to_copy) = (next()?, next()?);
     let seconds_ahead = parts.next()?.parse().ok()?;
     let damaged_messages = 0;
     Some(Ailments {
         is_disk_full,
+        is_disk_low,
         had_damaged_metadata,
         damaged_streams,
         damaged_messages,

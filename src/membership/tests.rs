@@ -78,6 +78,7 @@ async fn start(secret: &ClusterSecret, node: u64, boot: u64, seeds: &[SocketAddr
             let (streams_to_copy, seconds_ahead) = (7, -9);
             let ailments = Ailments {
                 is_disk_full,
+                is_disk_low: true,
                 damaged_streams,
                 streams_to_copy,
                 seconds_ahead,
@@ -112,6 +113,7 @@ async fn nodes_hear_of_each_other_and_a_node_started_again_is_the_same_one() {
     );
     assert_eq!(third.records, Some(3));
     let ailing = Ailments {
+        is_disk_low: true,
         damaged_streams: 3,
         streams_to_copy: 7,
         seconds_ahead: -9,

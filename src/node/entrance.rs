@@ -1,17 +1,17 @@
-//! The HTTP listener for clients. It opens before the rest of the node is built: a node that waits for
-//! others to found a cluster with has to be able to report that.
+//! The HTTP listener for clients. It opens first of all: a node that reads its store, or waits for other nodes,
+//! has to answer probes and say what it does.
 
 use super::certificate::Freshener;
 use super::links::NodeTasks;
 use super::parts::Parts;
 use super::start_error::StartError;
-use super::wiring::spawn_worker;
+use super::wiring::{self, spawn_worker};
 use crate::api::{Readiness, Starting};
-use crate::base::ids::NodeId;
 use crate::base::memory::Memory;
 use crate::base::seams::Spawn;
 use crate::config::Settings;
 use crate::httpd::{Httpd, Options};
+use crate::security::Keys;
 use crate::telemetry::roster::Roster;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -49,13 +49,18 @@ impl Entrance {
     /// Listens and answers that the node is starting.
     ///
     /// # Errors
-    /// [`StartError::Listen`].
+    /// [`StartError::Certificate`], [`StartError::Listen`].
     pub(super) async fn open(
         parts: &Parts,
         settings: &Settings,
-        node: NodeId,
-        fresh: Option<Freshener>,
+        keys: &Keys,
     ) -> Result<Self, StartError> {
+        let fresh = if settings.http.tls {
+            wiring::uncertified(settings).into_iter().for_each(|why| tracing::warn!("{why}"));
+            Some(Freshener::begin(parts, settings, keys, wiring::hosts(settings)).await?)
+        } else {
+            None
+        };
         let at = settings.http.listen;
         let listener =
             parts.net.bind(at).await.map_err(|error| StartError::Listen { at, error })?;
@@ -63,10 +68,10 @@ impl Entrance {
         let roster = Roster::new(parts.clock.clone());
         let own =
             NodeTasks { spawn: parts.spawn.clone(), tasks: tasks.clone(), stop: workers.clone() };
-        let (ready, watched) = watch::channel(Readiness::Starting("the node is starting".into()));
+        let ready = parts.readiness.clone();
         let starting = Arc::new(Starting {
-            node,
-            ready: watched,
+            node: OnceLock::new(),
+            ready: ready.subscribe(),
             metrics: parts.metrics.clone(),
             metrics_access: settings.http.metrics,
             rng: parts.rng.clone(),

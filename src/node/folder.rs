@@ -2,10 +2,10 @@
 
 use crate::base::rng::Rng;
 use crate::security::ClusterSecret;
-use crate::store::FileDisk;
+use crate::store::{FileDisk, is_lack_of_room};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
@@ -79,18 +79,27 @@ pub fn prepare(folder: &Path) -> Result<(), FolderError> {
             // A disk of its own has this in its root.
             let is_empty = names.iter().all(|name| name == "lost+found");
             if is_empty || ours {
-                let private = Permissions::from_mode(0o700);
-                return fs::set_permissions(folder, private).map_err(io(folder));
+                return make_private(folder).map_err(io(folder));
             }
             Err(FolderError::Foreign(folder.to_owned()))
         }
     }
 }
 
+/// Closes a folder to other users. One that belongs to another user, like a volume that is shared by a group, stays as
+/// it is: the secrets and the store in it are private by themselves.
+fn make_private(folder: &Path) -> io::Result<()> {
+    let found = fs::metadata(folder)?;
+    if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o777 == 0o700 {
+        return Ok(());
+    }
+    fs::set_permissions(folder, Permissions::from_mode(0o700))
+}
+
 /// Whether a folder holds a store's files and nothing else: other programs have folders of that name too.
 fn is_store(path: &Path) -> bool {
-    let is_own =
-        |entry: fs::DirEntry| FileDisk::FILES.iter().any(|name| entry.file_name() == *name);
+    let names = || FileDisk::FILES.into_iter().chain([FileDisk::BALLAST]);
+    let is_own = |entry: fs::DirEntry| names().any(|name| entry.file_name() == name);
     fs::read_dir(path).is_ok_and(|entries| entries.flatten().all(is_own))
 }
 
@@ -109,7 +118,39 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FolderError> 
         fs::rename(&beside, path)?;
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
     })();
-    written.map_err(io(path))
+    written.inspect_err(|_| drop(fs::remove_file(&beside))).map_err(io(path))
+}
+
+/// Writes a small file that tells people and programs about the node, if it does not say that already. A full disk
+/// is no reason not to start: then the old file is overwritten in place, or the lack is logged.
+///
+/// # Errors
+/// [`FolderError`].
+pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), FolderError> {
+    if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
+        return Ok(());
+    }
+    match replace(path, text.as_bytes(), mode) {
+        Err(FolderError::Io { error, .. }) if is_lack_of_room(&error) => {
+            let overwritten = OpenOptions::new().write(true).open(path).and_then(|mut file| {
+                file.write_all(text.as_bytes())?;
+                file.set_len(text.len() as u64)
+            });
+            if overwritten.is_err() {
+                tracing::warn!(file = %path.display(), %error, "a file is missing or old until the next start");
+            }
+            Ok(())
+        }
+        replaced => replaced,
+    }
+}
+
+/// Whether a node has run in the folder before.
+#[must_use]
+pub fn has_data(folder: &Path) -> bool {
+    let has_bytes =
+        |name| folder.join(STORE).join(name).metadata().is_ok_and(|file| file.len() > 0);
+    FileDisk::FILES.into_iter().any(has_bytes)
 }
 
 /// Gives the store another name, with this time in it, so that the next start makes a new one.
@@ -121,6 +162,8 @@ pub fn set_aside(folder: &Path, now_ms: u64) -> Result<PathBuf, FolderError> {
     let (store, aside) = (folder.join(STORE), folder.join(format!("{STORE}.older-{now_ms}")));
     let moved = fs::rename(&store, &aside).and_then(|()| File::open(folder)?.sync_all());
     moved.map_err(io(&store))?;
+    // The next store needs the room more.
+    let _ = fs::remove_file(aside.join(FileDisk::BALLAST));
     Ok(aside)
 }
 
@@ -142,10 +185,7 @@ pub fn secret(
     match fs::read_to_string(&path) {
         Ok(text) => parse(&Zeroizing::new(text), &path),
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
-            let data = FileDisk::FILES.iter().any(|name| {
-                folder.join(STORE).join(name).metadata().is_ok_and(|file| file.len() > 0)
-            });
-            if data {
+            if has_data(folder) {
                 let reason = "it is missing, and the data beside it cannot be read without it; \
                               put it back";
                 return Err(FolderError::Secret { path, reason: reason.to_owned() });

@@ -1,16 +1,52 @@
-//! What a node checks, and mends, in its store before it starts.
+//! How a node opens its store, and what it checks and mends there before it starts.
 
 use super::identity::NodeIdentity;
+use super::parts::Parts;
 use super::start_error::StartError;
+use crate::api::Readiness;
 use crate::base::ids::NodeId;
+use crate::base::seams::blocking;
 use crate::config::Settings;
 use crate::layout::birth::BirthState;
 use crate::layout::members::Layout;
 use crate::metadata::Catalog;
 use crate::protocol::record::{RecordKey, Value};
 use crate::security::Keys;
-use crate::store::{OpenStore, RowOp, complete};
+use crate::store::{OpenStore, RowOp, Store, complete};
 use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// How often the log says what a start that takes long is doing.
+const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
+
+/// Opens the store and reads its records, on a thread for such work: the node answers probes and signals meanwhile.
+pub(super) async fn open_store(
+    parts: &Parts,
+    settings: &Settings,
+) -> Result<(OpenStore, Arc<Catalog>), StartError> {
+    let (disk, settings, readiness) =
+        (parts.disk.clone(), settings.store.clone(), parts.readiness.clone());
+    let open = move || {
+        let begin = |step: &str| readiness.send_replace(Readiness::Starting(step.to_owned()));
+        begin("the node opens its store (step 1 of 2)");
+        let open = Store::open(disk, &settings)?;
+        begin("the node reads its users, queues and topics (step 2 of 2)");
+        let catalog = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
+        Ok((open, catalog.map_err(|error| StartError::Records(error.to_string()))?))
+    };
+    let (mut opening, began) = (pin!(blocking(&*parts.spawn, open)), Instant::now());
+    loop {
+        if let Ok(opened) = timeout(PROGRESS_PERIOD, &mut opening).await {
+            return opened;
+        }
+        if let Readiness::Starting(step) = parts.readiness.borrow().clone() {
+            tracing::info!(seconds = began.elapsed().as_secs(), "{step}");
+        }
+    }
+}
 
 /// Checks that the data was made with this secret and cluster name. [`StartError::Unused`] if not, and the
 /// data is of no use yet.

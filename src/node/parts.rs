@@ -1,13 +1,16 @@
 //! The seams, bundled: what a node needs of the world.
 
+use crate::api::Readiness;
 use crate::base::clock::SystemClock;
 use crate::base::rng::SystemRng;
 use crate::base::seams::{Clock, Disk, Net, Rng, Spawn, SystemNet, SystemSpawn};
 use crate::security::ClusterSecret;
 use std::sync::Arc;
+use tokio::sync::watch;
 
-/// scrypt's cost in production: N = 2^17, 128 MiB and about a third of a second.
-pub const PASSWORD_COST_LOG2: u8 = 17;
+/// scrypt's cost in production: N = 2^15, 32 MiB. With p = 3 OWASP rates that like N = 2^17 with p = 1, which would
+/// not fit into a small container.
+pub const PASSWORD_COST_LOG2: u8 = 15;
 
 /// What a node is started with beside its settings.
 pub struct Parts {
@@ -31,9 +34,11 @@ pub struct Parts {
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Whether nodes speak TLS with each other. Only a simulation turns it off.
     pub peer_tls: bool,
-    /// Called once the store is known to be this node's, before the listener opens; with whether the node
+    /// Called once the store is known to be this node's, before the API answers; with whether the node
     /// knows of no administrator.
-    pub before_listening: Option<Hook>,
+    pub before_serving: Option<Hook>,
+    /// Gets the node's readiness, from the beginning of its start.
+    pub readiness: watch::Sender<Readiness>,
 }
 
 /// Something that is done once, and may fail with a reason.
@@ -58,7 +63,8 @@ impl Parts {
             password_cost_log2: PASSWORD_COST_LOG2,
             metrics,
             peer_tls: true,
-            before_listening: None,
+            before_serving: None,
+            readiness: watch::Sender::default(),
         }
     }
 }

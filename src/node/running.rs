@@ -1,10 +1,9 @@
 //! A node from its start to its end.
 
-use super::certificate::Freshener;
 use super::entrance::Entrance;
 use super::identity::{self, NodeIdentity, Stamp};
 use super::links::PeerLinks;
-use super::opening::{check_keys, restore, standing_now};
+use super::opening::{check_keys, open_store, restore, standing_now};
 use super::parts::Parts;
 use super::start_error::StartError;
 use super::{starts, wiring};
@@ -14,6 +13,7 @@ use crate::base::cluster_clock::ClusterClock;
 use crate::base::hlc::HlcClock;
 use crate::base::ids::{Boot, NodeId};
 use crate::base::limits;
+use crate::base::seams::Clock;
 use crate::broker::Broker;
 use crate::config::Settings;
 use crate::layout::birth::BirthState;
@@ -23,7 +23,7 @@ use crate::metadata::{Catalog, Registers};
 use crate::replication::Replication;
 use crate::replication::replica::damaged::Damaged;
 use crate::security::Keys;
-use crate::store::{RowOp, Store, StoreOptions, Table, WriteClass};
+use crate::store::{OpenStore, RowOp, Store, StoreOptions, Table, WriteClass};
 use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -98,6 +98,70 @@ pub(super) struct Born {
 }
 
 impl Born {
+    /// Reads the node's own rows, counts the boot, and starts the store. Also returns the rows that record the boot.
+    fn of(
+        (open, catalog): (OpenStore, Arc<Catalog>),
+        (parts, machine, clock): (&Parts, Arc<dyn Clock>, Arc<ClusterClock>),
+        settings: &Settings,
+        keys: &Keys,
+    ) -> Result<(Self, Vec<RowOp>), StartError> {
+        let identity = match open.get(Table::Node, NodeIdentity::KEY)? {
+            Some(row) => NodeIdentity::read(&row)?,
+            None => NodeIdentity {
+                node: NodeId((*parts.rng).u64()),
+                secret_id: keys.id(),
+                cluster_name: settings.cluster.name.clone(),
+            },
+        };
+        let standing = match open.get(Table::Node, identity::STANDING_KEY)? {
+            Some(row) => identity::read_standing(&row)?,
+            None => BirthState::Waiting,
+        };
+        check_keys(&identity, settings, keys, &standing, &catalog)?;
+        let standing = standing_now(standing, identity.node, settings)?;
+        let mut rows = vec![identity.put(), identity::put_standing(&standing)];
+        let has_lost = restore(identity.node, &open, &catalog, &standing, &mut rows)?;
+        let last = match open.get(Table::Node, Stamp::KEY)? {
+            Some(row) => Some(Stamp::read(&row)?),
+            None => None,
+        };
+        // Not only the next number: a folder restored from a copy has forgotten some boots, and receipts
+        // and ids from then would fit new messages.
+        let next = last.map_or(0, |stamp| stamp.boot.0) + 1;
+        let boot = Boot(next.max(machine.wall_ms() / 1_000));
+        let start = NodeStart { boot, life: (*parts.rng).u64(), commit: 0 };
+        let starts = identity::read_starts(open.get(Table::Node, identity::STARTS_KEY)?)?;
+        let starts = starts.after(last.as_ref().map(|last| (last.boot, last.commit)), start);
+        rows.push(identity::put_starts(&starts));
+        let service = Arc::new(ServiceClock::resume(machine, last.map(|stamp| stamp.service)));
+        let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
+        let stamp = {
+            let (service, hlc) = (service.clone(), hlc.clone());
+            Arc::new(move |commit| {
+                Stamp { boot, commit, service: service.stamp(), hlc: hlc.last() }.put()
+            })
+        };
+        let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
+        let store = open.start(&*parts.spawn, options, last.map_or(0, |stamp| stamp.commit));
+        let (is_fresh, damaged) = (last.is_none(), Damaged::open(&store)?);
+        let born = Self {
+            identity,
+            is_fresh,
+            has_lost,
+            start,
+            starts,
+            standing,
+            boot,
+            store,
+            catalog,
+            service,
+            clock,
+            hlc,
+            damaged,
+        };
+        Ok((born, rows))
+    }
+
     /// Makes rows durable.
     ///
     /// # Errors
@@ -112,7 +176,7 @@ impl Born {
 }
 
 impl Node {
-    /// Starts a node: opens the store, makes its boot durable, listens, serves.
+    /// Starts a node: listens, opens the store, makes its boot durable, serves.
     ///
     /// # Errors
     /// [`StartError`]; nothing is served then.
@@ -123,25 +187,41 @@ impl Node {
 
     /// Starts a node like [`Node::start`], but gives up once `told` is done: a start may wait for other
     /// nodes for as long as it takes. If it fails, the store is closed when this returns, and its
-    /// file can be opened again.
+    /// file can be opened again. Only a store that is still being opened is not waited for: ending the process
+    /// then is as safe as a kill.
     ///
     /// # Errors
     /// [`StartError`]; nothing is served then.
     pub async fn start_unless(
         told: impl Future<Output = ()>,
-        parts: Parts,
+        mut parts: Parts,
         settings: Settings,
     ) -> Result<Self, StartError> {
         let keys = Arc::new(Keys::derive(&parts.secret, &settings.cluster.name));
-        let born = Self::open(&parts, &settings, &keys).await?;
-        let store = born.store.clone();
+        let clock = ClusterClock::new(parts.clock.clone());
+        let machine = std::mem::replace(&mut parts.clock, clock.clone());
+        let mut store = None;
+        let start = async {
+            let entrance = Entrance::open(&parts, &settings, &keys).await?;
+            // Ends all that runs if the start fails from here on, or is dropped.
+            let closes = entrance.closes();
+            let opened = open_store(&parts, &settings).await?;
+            let (born, rows) = Born::of(opened, (&parts, machine, clock), &settings, &keys)?;
+            store = Some(born.store.clone());
+            // The boot is fsynced before the node does anything else [R10].
+            born.put(rows).await?;
+            tracing::info!(node = %born.identity.node, boot = born.boot.0, "the store is open");
+            let node = Self::begin(parts, settings, keys, (born, entrance)).await?;
+            closes.into_iter().for_each(|guard| drop(guard.disarm()));
+            Ok(node)
+        };
         let started = tokio::select! {
             // A start that is given up at the moment it succeeds counts as given up.
             biased;
             () = told => Err(StartError::GivenUp),
-            started = Self::begin(parts, settings, keys, born) => started,
+            started = start => started,
         };
-        if started.is_err() {
+        if let Some(store) = store.filter(|_| started.is_err()) {
             store.close().await;
         }
         started
@@ -152,24 +232,15 @@ impl Node {
         mut parts: Parts,
         settings: Settings,
         keys: Arc<Keys>,
-        mut born: Born,
+        (mut born, entrance): (Born, Entrance),
     ) -> Result<Self, StartError> {
-        parts.clock = born.clock.clone();
-        let fresh = if settings.http.tls {
-            wiring::uncertified(&settings).into_iter().for_each(|why| tracing::warn!("{why}"));
-            let hosts = wiring::hosts(&settings);
-            Some(Freshener::begin(&parts, &settings, &keys, hosts).await?)
-        } else {
-            None
-        };
-        if let Some(hook) = parts.before_listening.take() {
+        let _ = entrance.starting.node.set(born.identity.node);
+        entrance.ready.send_replace(Readiness::default());
+        if let Some(hook) = parts.before_serving.take() {
             let lacks_admin =
                 born.catalog.count_admins() == 0 && settings.auth.first_admin.is_none();
             hook(lacks_admin).map_err(StartError::Unusable)?;
         }
-        let entrance = Entrance::open(&parts, &settings, born.identity.node, fresh).await?;
-        // Ends all that runs if the start fails from here on, or is dropped.
-        let closes = entrance.closes();
         let failed = born.store.failed();
         let links = PeerLinks::begin(&parts, &settings, &keys, &born, &entrance);
         let links = unless_failed(failed.clone(), links).await?;
@@ -198,78 +269,7 @@ impl Node {
         starting.serve(wiring::api(&node, &parts, &settings));
         node.ready.send_replace(wiring::standing(&node));
         wiring::watch_standing(&node, &parts);
-        closes.into_iter().for_each(|guard| drop(guard.disarm()));
         Ok(node)
-    }
-
-    /// Opens the store and counts the boot: fsynced before the node does anything else [R10].
-    async fn open(
-        parts: &Parts,
-        settings: &Settings,
-        keys: &Arc<Keys>,
-    ) -> Result<Born, StartError> {
-        let open = Store::open(parts.disk.clone(), &settings.store)?;
-        let identity = match open.get(Table::Node, NodeIdentity::KEY)? {
-            Some(row) => NodeIdentity::read(&row)?,
-            None => NodeIdentity {
-                node: NodeId((*parts.rng).u64()),
-                secret_id: keys.id(),
-                cluster_name: settings.cluster.name.clone(),
-            },
-        };
-        let catalog = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
-        let catalog = catalog.map_err(|error| StartError::Records(error.to_string()))?;
-        let standing = match open.get(Table::Node, identity::STANDING_KEY)? {
-            Some(row) => identity::read_standing(&row)?,
-            None => BirthState::Waiting,
-        };
-        check_keys(&identity, settings, keys, &standing, &catalog)?;
-        let standing = standing_now(standing, identity.node, settings)?;
-        let mut rows = vec![identity.put(), identity::put_standing(&standing)];
-        let has_lost = restore(identity.node, &open, &catalog, &standing, &mut rows)?;
-        let last = match open.get(Table::Node, Stamp::KEY)? {
-            Some(row) => Some(Stamp::read(&row)?),
-            None => None,
-        };
-        // Not only the next number: a folder restored from a copy has forgotten some boots, and receipts
-        // and ids from then would fit new messages.
-        let next = last.map_or(0, |stamp| stamp.boot.0) + 1;
-        let boot = Boot(next.max(parts.clock.wall_ms() / 1_000));
-        let start = NodeStart { boot, life: (*parts.rng).u64(), commit: 0 };
-        let starts = identity::read_starts(open.get(Table::Node, identity::STARTS_KEY)?)?;
-        let starts = starts.after(last.as_ref().map(|last| (last.boot, last.commit)), start);
-        rows.push(identity::put_starts(&starts));
-        let service =
-            Arc::new(ServiceClock::resume(parts.clock.clone(), last.map(|stamp| stamp.service)));
-        let clock = ClusterClock::new(parts.clock.clone());
-        let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
-        let stamp = {
-            let (service, hlc) = (service.clone(), hlc.clone());
-            Arc::new(move |commit| {
-                Stamp { boot, commit, service: service.stamp(), hlc: hlc.last() }.put()
-            })
-        };
-        let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
-        let store = open.start(&*parts.spawn, options, last.map_or(0, |stamp| stamp.commit));
-        let (is_fresh, damaged) = (last.is_none(), Damaged::open(&store)?);
-        let born = Born {
-            identity,
-            is_fresh,
-            has_lost,
-            start,
-            starts,
-            standing,
-            boot,
-            store,
-            catalog,
-            service,
-            clock,
-            hlc,
-            damaged,
-        };
-        born.put(rows).await?;
-        tracing::info!(node = %born.identity.node, boot = boot.0, "the store is open");
-        Ok(born)
     }
 
     /// This node.
@@ -378,11 +378,25 @@ impl Node {
         self.workers.cancel();
     }
 
+    /// Says that the node is not ready, and goes on answering for so long; `None`: for [`limits::NOTICE_TIME`] if
+    /// there are other members. A load balancer turns to the other nodes meanwhile.
+    pub async fn give_notice(&self, time: Option<Duration>) {
+        let is_alone = self.replication.coordinator.layouts().is_alone();
+        let time = time.unwrap_or(if is_alone { Duration::ZERO } else { limits::NOTICE_TIME });
+        self.ready.send_replace(Readiness::Stopping);
+        if !time.is_zero() {
+            tracing::info!(
+                seconds = time.as_secs(),
+                "not ready any more; requests are answered until the port closes"
+            );
+            tokio::time::sleep(time).await;
+        }
+    }
+
     /// Drains: not ready, no new connections, long polls answer with what they have, running
     /// requests get the grace period; then the last commit.
     pub async fn stop(self) {
-        let why = "the node is stopping".to_owned();
-        self.ready.send_replace(Readiness::NotReady(why));
+        self.ready.send_replace(Readiness::Stopping);
         self.stopping.cancel();
         self.server.close();
         self.server.wait().await;

@@ -16,6 +16,7 @@ use crate::broker::cluster::ClusterParts;
 use crate::broker::{Broker, BrokerParts, BrokerSettings, Refusal};
 use crate::config::Settings;
 use crate::httpd::App;
+use crate::membership::Ailments;
 use crate::metadata::{Forgetting, HomesParts, Layouts, Registers};
 use crate::replication::Replication;
 use crate::replication::quorum::coordinator::CoordinatorParts;
@@ -276,15 +277,11 @@ pub(super) fn watch_standing(node: &Node, parts: &Parts) {
     let (registers, ready) = (node.registers.clone(), node.ready.clone());
     let layouts = node.replication.coordinator.layouts().clone();
     let (stopping, broker) = (node.stopping.clone(), node.broker.clone());
-    let (store, replica) = (node.store.clone(), node.replication.coordinator.replica().clone());
+    let coordinator = node.replication.coordinator.clone();
     let watch = async move {
         let mut known = Vec::new();
         while !stopping.is_cancelled() {
-            metrics::gauge!("tertulia_store_full").set(f64::from(u8::from(store.is_full())));
-            metrics::gauge!("tertulia_metadata_damaged")
-                .set(u8::from(store.had_damaged_metadata()));
-            #[allow(clippy::cast_precision_loss, reason = "a gauge")]
-            metrics::gauge!("tertulia_streams_damaged").set(replica.damaged().len() as f64);
+            show(coordinator.ailments());
             let problems = broker.cluster.own_problems();
             if problems != known {
                 match problems.is_empty() {
@@ -293,20 +290,31 @@ pub(super) fn watch_standing(node: &Node, parts: &Parts) {
                 }
                 known = problems;
                 // Receivers that wait here may have to wait at another node now, or can wait here again.
-                replica.loaded().iter().for_each(|cell| cell.ring_all());
+                coordinator.replica().loaded().iter().for_each(|cell| cell.ring_all());
             }
             let standing = standing_of(&registers, &layouts, &broker);
             ready.send_if_modified(|now| {
-                let is_news = *now != standing;
+                let is_news = *now != standing && *now != Readiness::Stopping;
                 if is_news {
                     now.clone_from(&standing);
                 }
                 is_news
             });
+            metrics::gauge!("tertulia_ready").set(u8::from(*ready.borrow() == Readiness::Ready));
             tokio::time::sleep(STANDING_PERIOD).await;
         }
     };
     spawn_worker(parts, &node.tasks, &node.workers, Box::pin(watch));
+}
+
+/// Sets the metrics of what is wrong with the node.
+fn show(ailments: Ailments) {
+    metrics::gauge!("tertulia_store_full").set(u8::from(ailments.is_disk_full));
+    metrics::gauge!("tertulia_store_low").set(u8::from(ailments.is_disk_low));
+    metrics::gauge!("tertulia_metadata_damaged").set(u8::from(ailments.had_damaged_metadata));
+    metrics::gauge!("tertulia_streams_damaged").set(ailments.damaged_streams as f64);
+    metrics::gauge!("tertulia_streams_to_copy").set(ailments.streams_to_copy as f64);
+    metrics::gauge!("tertulia_clock_ahead_seconds").set(ailments.seconds_ahead as f64);
 }
 
 /// Worker: makes the configured administrator once enough of the other nodes are there.

@@ -256,6 +256,8 @@ pub enum Request {
     Held(OpHeader, SubscriptionId, RequesterId),
     /// Several requests, none of which is a bundle: each gets an answer of its own.
     Bundle(Vec<Request>),
+    /// Which consumer's lease runs on this message? Answered like [`Self::Held`] [R57].
+    LeaseOn(OpHeader, SubscriptionId, Dot),
 }
 
 impl Request {
@@ -317,7 +319,7 @@ pub enum Answer {
     Joined,
     /// For each ballot, whether it is refused from now on.
     Disowned(Vec<bool>),
-    /// What is leased to the request here.
+    /// The running leases that were asked for.
     Held(Vec<Attempt>),
     /// One answer per request.
     Bundle(Vec<Answer>),

@@ -341,6 +341,7 @@ impl Replica {
             Request::Withdraw(header, reader, requester) => {
                 self.withdraw(header, *reader, *requester).await
             }
+            Request::LeaseOn(header, reader, dot) => self.lease_on(header, *reader, *dot).await,
             Request::Bundle(_) => Err(ReplicaRefusal::Behind),
         }
     }

@@ -1,6 +1,6 @@
 //! Passwords: scrypt, at a cost that is meant to hurt, in bounded numbers [limits].
 //!
-//! A run takes 128 MiB and a core for a third of a second. So few run at once, some wait, the rest is
+//! A run takes 32 MiB and a core for a quarter of a second. So few run at once, some wait, the rest is
 //! refused; and each check takes exactly one run, whatever it finds, so that its time does not reveal which
 //! users exist.
 
@@ -17,7 +17,8 @@ use unicode_normalization::UnicodeNormalization as _;
 use zeroize::Zeroizing;
 
 const BLOCK_SIZE: u32 = 8;
-const PARALLELISM: u32 = 1;
+/// Passes over the memory, one after the other.
+const PARALLELISM: u32 = 3;
 const SALT_BYTES: usize = 16;
 /// Bytes of memory that a stored hash may ask for: a corrupt one must not take the machine.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
@@ -45,14 +46,14 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// Hashes at N = 2^`cost_log2`, r = 8, p = 1.
+    /// Hashes at N = 2^`cost_log2`, r = 8, p = 3.
     ///
     /// # Panics
     /// When that needs more than 512 MiB.
     #[must_use]
     pub fn new(cost_log2: u8, spawn: Arc<dyn Spawn>, rng: Arc<dyn Rng>) -> Self {
         let params = Params::new(cost_log2, BLOCK_SIZE, PARALLELISM)
-            .expect("r = 8 and p = 1 go with every cost that a machine can pay");
+            .expect("r = 8 and p = 3 go with every cost that a machine can pay");
         let nobody = nobody(params, &*rng);
         assert!(affordable(&nobody), "a password's hash may need 512 MiB");
         Self {
@@ -205,7 +206,7 @@ mod tests {
     async fn every_check_costs_one_run_whatever_it_finds() {
         let passwords = passwords(6);
         let phc = passwords.hash("correct horse").await.unwrap();
-        assert!(phc.starts_with("$scrypt$ln=6,r=8,p=1$"), "{phc}");
+        assert!(phc.starts_with("$scrypt$ln=6,r=8,p=3$"), "{phc}");
         assert_eq!(passwords.hashes(), 1);
         let checks = [
             ("correct horse", Some(phc.as_str()), true),

@@ -1,10 +1,13 @@
 //! The files under the store: the real ones, and what the store sees of any.
 
-use crate::base::seams::{BlockFile, Disk};
-use rustix::fs::FallocateFlags;
+use super::ballast::Ballast;
+use crate::base::rules::{Rule, rule_on};
+use crate::base::seams::{BallastFile, BlockFile, Disk};
+use rustix::fs::{Advice, FallocateFlags};
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
-use std::ops::Bound;
+use std::num::NonZeroU64;
+use std::ops::{Bound, Range};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +21,15 @@ use thiserror::Error;
 pub struct FileDisk {
     tables: Arc<SystemFile>,
     journal: Arc<SystemFile>,
+    ballast: Arc<SystemBallast>,
 }
+
+/// The unit in which the operating system counts the room of a file, in bytes.
+const SECTOR_BYTES: u64 = 512;
+
+/// `None`: the file could not be made, as on a disk without a free inode.
+#[derive(Debug)]
+struct SystemBallast(Option<File>);
 
 #[derive(Debug)]
 struct SystemFile {
@@ -47,6 +58,8 @@ pub enum LockedOrIo {
 impl FileDisk {
     /// The names of the files in a store's folder: the tables, and the journal.
     pub const FILES: [&str; 2] = ["tables.redb", "journal"];
+    /// The name of the third file, which only keeps room. A store is whole without it.
+    pub const BALLAST: &str = "ballast";
 
     /// Opens the files in a folder, makes what is missing (readable by its owner only), and locks them.
     ///
@@ -71,21 +84,22 @@ impl FileDisk {
                 Err(TryLockError::Error(source)) => Err(failed(source)),
             }
         });
-        let disk = Self { tables: tables?, journal: journal? };
+        let (tables, journal) = (tables?, journal?);
+        let ballast = Arc::new(SystemBallast(options.open(path.join(Self::BALLAST)).ok()));
+        let disk = Self { tables, journal, ballast };
         sync_directory_of(&path.join(Self::FILES[0])).map_err(failed)?;
         sync_directory_of(path).map_err(failed)?;
         Ok(disk)
     }
 
-    /// Bytes that the store in a folder takes of its disk. Its files may be longer: they have holes.
+    /// Bytes that the store in a folder takes of its disk, without the ballast. Its files may be longer: they have holes.
     ///
     /// # Errors
     /// As the operating system says; also when a file is missing.
     pub fn taken_bytes(folder: &Path) -> io::Result<u64> {
-        const BLOCK_BYTES: u64 = 512;
         Self::FILES
             .iter()
-            .map(|name| Ok(folder.join(name).metadata()?.blocks() * BLOCK_BYTES))
+            .map(|name| Ok(folder.join(name).metadata()?.blocks() * SECTOR_BYTES))
             .sum()
     }
 }
@@ -97,6 +111,26 @@ impl Disk for FileDisk {
 
     fn journal(&self) -> Arc<dyn BlockFile> {
         self.journal.clone()
+    }
+
+    fn ballast(&self) -> Arc<dyn BallastFile> {
+        self.ballast.clone()
+    }
+}
+
+impl BallastFile for SystemBallast {
+    fn bytes(&self) -> io::Result<u64> {
+        let file = self.0.as_ref().ok_or(io::ErrorKind::NotFound)?.metadata()?;
+        // A copy may have the length without the blocks.
+        Ok(file.len().min(file.blocks() * SECTOR_BYTES))
+    }
+
+    fn resize(&self, bytes: u64) -> io::Result<()> {
+        let file = self.0.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        if bytes <= self.bytes()? {
+            return file.set_len(bytes);
+        }
+        Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes)?)
     }
 }
 
@@ -136,6 +170,13 @@ impl BlockFile for SystemFile {
         self.file.sync_data()
     }
 
+    fn forget_cache(&self, range: Range<u64>) -> io::Result<()> {
+        let Some(len) = NonZeroU64::new(range.end.saturating_sub(range.start)) else {
+            return Ok(());
+        };
+        Ok(rustix::fs::fadvise(&self.file, range.start, Some(len), Advice::DontNeed)?)
+    }
+
     fn free_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::fstatvfs(&self.file)?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
@@ -148,13 +189,17 @@ impl BlockFile for SystemFile {
 pub(super) struct GuardedFile {
     file: Arc<dyn BlockFile>,
     has_failed: Arc<AtomicBool>,
+    pub(super) ballast: Arc<Ballast>,
 }
 
 impl GuardedFile {
     /// The files of the tables and of the journal.
-    pub(super) fn both(disk: &dyn Disk) -> [Self; 2] {
-        let has_failed = Arc::<AtomicBool>::default();
-        [disk.tables(), disk.journal()].map(|file| Self { file, has_failed: has_failed.clone() })
+    pub(super) fn both(disk: &dyn Disk, reserve_bytes: u64) -> [Self; 2] {
+        let (has_failed, ballast) =
+            (Arc::<AtomicBool>::default(), Arc::new(Ballast::new(disk, reserve_bytes)));
+        let guarded =
+            |file| Self { file, has_failed: has_failed.clone(), ballast: ballast.clone() };
+        [disk.tables(), disk.journal()].map(guarded)
     }
 
     /// Ends all writing.
@@ -171,15 +216,30 @@ impl GuardedFile {
     }
 
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.change(|file| file.write(offset, bytes))
+        self.change(|file| self.ballast.with_room(bytes.len(), || file.write(offset, bytes)))
     }
 
     pub(super) fn set_len(&self, len: u64) -> io::Result<()> {
-        self.change(|file| file.set_len(len))
+        self.change(|file| self.ballast.with_room(0, || file.set_len(len)))
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
         self.change(|file| file.sync())
+    }
+
+    /// Makes what is read from some ranges durable, whatever became of the last process. One that was killed has left
+    /// writes without an fsync. After a failed fsync Linux still shows the pages that it could not write, and no later
+    /// fsync writes them [R56].
+    pub(super) fn settle(&self, ranges: impl IntoIterator<Item = Range<u64>>) -> io::Result<()> {
+        /// The cache holds pages in groups of up to 2 MiB, and keeps a group that reaches out of the range.
+        const MARGIN_BYTES: u64 = 2 << 20;
+        self.sync()?;
+        for Range { start, end } in
+            ranges.into_iter().filter(|_| rule_on(Rule::StartsDistrustTheCache))
+        {
+            self.file.forget_cache(start.saturating_sub(MARGIN_BYTES)..end + MARGIN_BYTES)?;
+        }
+        Ok(())
     }
 
     /// A range that cannot be discarded keeps its blocks, for the next write there.
@@ -257,6 +317,18 @@ mod tests {
         file.discard(0, 3 << 20).and_then(|()| file.sync()).unwrap();
         assert_eq!(file.len().unwrap(), 4 << 20);
         assert!(FileDisk::taken_bytes(folder.path()).unwrap() < 2 << 20);
+    }
+
+    #[test]
+    fn the_ballast_takes_blocks_also_where_a_copy_has_only_its_length() {
+        let folder = tempfile::tempdir().unwrap();
+        File::create(folder.path().join(FileDisk::BALLAST)).unwrap().set_len(8 << 20).unwrap();
+        let ballast = FileDisk::open(folder.path()).unwrap().ballast();
+        assert_eq!(ballast.bytes().unwrap(), 0);
+        for bytes in [8 << 20, 1 << 20, 0] {
+            ballast.resize(bytes).unwrap();
+            assert_eq!(ballast.bytes().unwrap(), bytes);
+        }
     }
 
     #[test]

@@ -114,6 +114,9 @@ impl Journal {
 
     /// Reads what the tables lack.
     pub(super) fn replay(&self, position: &JournalPosition) -> io::Result<Unapplied> {
+        // Records are written nowhere else.
+        let starts = position.open.map(|segment| self.start_of(segment));
+        self.file.settle(starts.map(|start| start..start + self.segment_bytes))?;
         let mut records = self.records(position.open[0], position.next_record)?;
         records.extend(self.records(position.open[1], position.next_record)?);
         let last = records.iter().map(|record| record.number).max();

@@ -13,6 +13,7 @@
 //! does not: a page that is whole but old (a disk that lost a write it had acknowledged) is not noticed;
 //! after an error it is unknown whether the last batch is stored.
 
+mod ballast;
 mod checkpoint;
 mod codec;
 mod database;
@@ -27,6 +28,7 @@ mod search;
 mod space;
 mod writer;
 
+pub use ballast::is_lack_of_room;
 pub use codec::Row;
 pub use disk::{FileDisk, LockedOrIo};
 pub use space::{Admission, NoRoom, WriteClass};
@@ -239,7 +241,6 @@ pub type ScannedKey = (Vec<u8>, Option<usize>);
 /// A store that is open and not yet written to: what its caller needs to go on is read from it
 /// first (among it the stamp row, which carries the last commit's number).
 pub struct OpenStore {
-    disk: Arc<dyn Disk>,
     rows: Rows,
     checkpointer: Checkpointer,
 }
@@ -278,9 +279,13 @@ impl OpenStore {
     /// Begins to write: the next commit is `last_commit + 1`.
     #[must_use]
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
+        let ballast = self.rows.journal.file.ballast.clone();
         let shared = Arc::new(StoreState {
             rows: self.rows,
-            space: Arc::new(Space::new(self.disk.journal(), options.reserve_bytes)),
+            space: Arc::new(Space::new(
+                Box::new(move || ballast.usable_bytes()),
+                options.reserve_bytes,
+            )),
             last_commit: AtomicU64::new(last_commit),
             last_word: AtomicU64::new(last_commit),
             failed: watch::Sender::new(false),
@@ -308,7 +313,7 @@ impl Store {
     /// See [`OpenError`].
     pub fn open(disk: Arc<dyn Disk>, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
         let (rows, checkpointer) = opening::open(&*disk, settings)?;
-        Ok(OpenStore { disk, rows, checkpointer })
+        Ok(OpenStore { rows, checkpointer })
     }
 
     /// Gives the disk all room back that a store which is not in use can spare. Blocks for long.
@@ -319,7 +324,9 @@ impl Store {
         let (rows, checkpointer) = opening::open(disk, settings)?;
         // Also the open segments: the tables lack nothing of them.
         rows.journal.trim(checkpointer.closed())?;
-        rows.compact().and_then(|()| rows.close()).map_err(OpenError::Damaged)
+        rows.compact().and_then(|()| rows.close()).map_err(OpenError::Damaged)?;
+        rows.journal.file.ballast.refill(0);
+        Ok(())
     }
 
     /// Reserves room for ops of so many bytes ([`RowOp::bytes`]), before they are submitted. Never waits.
@@ -334,6 +341,12 @@ impl Store {
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.space.is_full()
+    }
+
+    /// Whether the disk is full, or has so little room that an operator should make more.
+    #[must_use]
+    pub fn is_low(&self) -> bool {
+        self.shared.space.is_low()
     }
 
     /// Whether a damaged row about users, names or the node itself was read since the store was opened.

@@ -16,18 +16,25 @@ use crate::config::StoreSettings;
 use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+/// Bytes of a nearly full disk that are left for the other files which a start writes.
+const SMALL_FILES_BYTES: u64 = 1 << 20;
+
 /// Opens the files, or makes a new store of empty ones. When it returns, the tables lack nothing of the journal.
 pub(super) fn open(
     disk: &dyn Disk,
     settings: &StoreSettings,
 ) -> Result<(Rows, Checkpointer), OpenError> {
-    let [tables, journal] = GuardedFile::both(disk);
+    let [tables, journal] = GuardedFile::both(disk, settings.reserve_bytes);
+    // The last checkpoint must be on the disk itself: this process will overwrite the segments that it has freed.
+    tables.settle(std::iter::once(0..tables.len()?))?;
     restart_unfinished_birth(&tables)?;
-    // A process that was killed may have left a checkpoint unsynced, whose free segments this one will overwrite.
-    tables.sync()?;
     let open = || {
         let mut builder = Database::builder();
         builder.set_cache_size(settings.cache_bytes);
+        builder.set_repair_callback(|repair| {
+            let percent = (repair.progress() * 100.0).round();
+            tracing::info!(percent, "the store reads all its tables: a compaction was cut short");
+        });
         let database = builder.create_with_backend(Backend(tables)).map_err(open_error)?;
         settle_tables(&database, &journal, settings.segment_bytes)?;
         let (own, was_damaged) = mend_own_rows(&database)?;
@@ -39,6 +46,7 @@ pub(super) fn open(
         catch_up(&rows, &mut checkpointer).map_err(open_error)?;
         // The last process may have ended between a checkpoint and its trim.
         checkpointer.trim(&rows.journal)?;
+        rows.journal.file.ballast.refill(SMALL_FILES_BYTES);
         Ok((rows, checkpointer))
     };
     catch_unwind(AssertUnwindSafe(open))
@@ -58,8 +66,6 @@ fn catch_up(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), redb::Er
         tracing::error!("a write in the journal is damaged: nobody knows what it changed");
         changes.entry(Table::Node).or_default().extend([own_row(LOST_KEY, Vec::new())]);
     }
-    // A process that was killed may have written its last record without an fsync.
-    rows.journal.file.sync()?;
     checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
 }
 

@@ -4,10 +4,10 @@
 //! never reaches a commit [R9].
 
 use crate::base::limits::{
-    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, STORE_WAITING_BYTES_MAX,
-    STORE_WAITING_BYTES_RESERVE,
+    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_RESERVES, MEMTABLE_ROWS_MAX,
+    STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
 };
-use crate::base::seams::BlockFile;
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -54,9 +54,12 @@ pub(super) enum DiskRoom {
     None,
 }
 
+/// Asks the disk how many bytes the store can still write.
+type FreeBytes = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
+
 /// Counts waiting and free bytes.
 pub(super) struct Space {
-    file: Arc<dyn BlockFile>,
+    ask: FreeBytes,
     reserve_bytes: u64,
     /// Sum of all living admissions; never above `STORE_WAITING_BYTES_MAX`.
     waiting: AtomicUsize,
@@ -90,12 +93,12 @@ impl Drop for Admission {
 }
 
 impl Space {
-    pub(super) fn new(file: Arc<dyn BlockFile>, reserve_bytes: u64) -> Self {
-        let free = AtomicU64::new(read_free(&*file));
+    pub(super) fn new(ask: FreeBytes, reserve_bytes: u64) -> Self {
+        let free = AtomicU64::new(read_free(&ask));
         let read_at = Mutex::new(Instant::now());
         let (waiting, reusable) = (AtomicUsize::new(0), AtomicU64::new(0));
         let was_full = AtomicBool::new(false);
-        Self { file, reserve_bytes, waiting, free, reusable, was_full, read_at }
+        Self { ask, reserve_bytes, waiting, free, reusable, was_full, read_at }
     }
 
     pub(super) fn admit(
@@ -143,6 +146,13 @@ impl Space {
         is_full
     }
 
+    /// Whether an operator is to be warned of the disk.
+    pub(super) fn is_low(&self) -> bool {
+        self.refresh(REFRESH_IDLE);
+        self.free_bytes()
+            < self.reserve_bytes.saturating_mul(DISK_LOW_RESERVES).saturating_add(BATCH_WORST_BYTES)
+    }
+
     /// Whether the disk is full or nearly so: the room of removed messages is needed at once.
     pub(super) fn is_tight(&self) -> bool {
         self.free_bytes() < self.least_bytes().saturating_add(2 * BATCH_WORST_BYTES)
@@ -166,7 +176,7 @@ impl Space {
         let now = Instant::now();
         if now.duration_since(*read_at) >= age {
             *read_at = now;
-            self.free.store(read_free(&*self.file), Ordering::Release);
+            self.free.store(read_free(&self.ask), Ordering::Release);
         }
     }
 
@@ -186,8 +196,8 @@ impl Space {
 }
 
 /// A disk that does not tell counts as full: growth stops, settling goes on.
-fn read_free(file: &dyn BlockFile) -> u64 {
-    file.free_bytes().unwrap_or_else(|error| {
+fn read_free(ask: &FreeBytes) -> u64 {
+    ask().unwrap_or_else(|error| {
         tracing::warn!(%error, "the disk does not tell its free bytes; sends are refused");
         0
     })
@@ -197,30 +207,12 @@ fn read_free(file: &dyn BlockFile) -> u64 {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use std::io;
 
+    /// The free bytes, and how often they were asked for.
     #[derive(Debug)]
     struct Free(AtomicU64, AtomicUsize);
 
-    impl BlockFile for Free {
-        fn len(&self) -> io::Result<u64> {
-            Ok(0)
-        }
-        fn read(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
-            Ok(())
-        }
-        fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
-            Ok(())
-        }
-        fn set_len(&self, _: u64) -> io::Result<()> {
-            Ok(())
-        }
-        fn discard(&self, _: u64, _: u64) -> io::Result<()> {
-            Ok(())
-        }
-        fn sync(&self) -> io::Result<()> {
-            Ok(())
-        }
+    impl Free {
         fn free_bytes(&self) -> io::Result<u64> {
             self.1.fetch_add(1, Ordering::Relaxed);
             match self.0.load(Ordering::Relaxed) {
@@ -232,7 +224,7 @@ mod tests {
 
     fn space(free: u64, reserve: u64) -> (Arc<Free>, Arc<Space>) {
         let file = Arc::new(Free(AtomicU64::new(free), AtomicUsize::new(0)));
-        (file.clone(), Arc::new(Space::new(file, reserve)))
+        (file.clone(), Arc::new(Space::new(Box::new(move || file.free_bytes()), reserve)))
     }
 
     #[test]
@@ -276,5 +268,14 @@ mod tests {
         file.0.store(5, Ordering::Relaxed);
         space.refresh(Duration::ZERO);
         assert_eq!(space.free_bytes(), 5);
+    }
+
+    #[test]
+    fn a_disk_is_low_before_it_is_full() {
+        let state = |free| {
+            let (_, space) = space(BATCH_WORST_BYTES + free, 1_000);
+            (space.is_low(), space.is_full())
+        };
+        assert_eq!([4_000, 3_999, 999].map(state), [(false, false), (true, false), (true, true)]);
     }
 }

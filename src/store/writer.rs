@@ -71,6 +71,7 @@ impl StoreState {
         let began = Instant::now();
         let ran = without_panic(|| by.run(&self.rows, changes, kind));
         let turnover = ran.inspect_err(|why| self.fail(why)).ok()?;
+        self.rows.journal.file.ballast.refill(0);
         self.space.note_messages(turnover.removed_bytes, turnover.added_bytes);
         self.space.refresh(Duration::ZERO);
         metrics::histogram!("tertulia_checkpoint_seconds").record(began.elapsed().as_secs_f64());

@@ -5,58 +5,16 @@
 //! Way in: [`init_log`] and [`install`], once per process. Way out: standard error, and [`Metrics::render`]
 //! for the handler of `/metrics`.
 
+mod log;
 pub mod names;
+mod repeats;
 pub mod roster;
+
+pub use log::{Lines, LogError, end_log, init_log};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use names::{METRICS, Metric, MetricKind};
 use std::sync::{Mutex, PoisonError};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
-
-/// How log lines look.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lines {
-    /// For people.
-    Text,
-    /// For machines: one JSON object a line.
-    Json,
-}
-
-/// The log cannot be set up.
-#[derive(Debug, thiserror::Error)]
-pub enum LogError {
-    /// The directives are not what [`EnvFilter`] reads.
-    #[error("`{directives}` says no log level: {source}")]
-    Directives {
-        /// As given.
-        directives: String,
-        /// What is wrong with them.
-        source: tracing_subscriber::filter::ParseError,
-    },
-    /// The process has a log already.
-    #[error(transparent)]
-    Twice(#[from] TryInitError),
-}
-
-/// Sends log lines to standard error. `directives` is a level or like `info,tertulia::api=debug`.
-///
-/// # Errors
-/// When the directives are wrong, or the process has a log already.
-pub fn init_log(lines: Lines, directives: &str) -> Result<(), LogError> {
-    let wrong = |source| LogError::Directives { directives: directives.to_owned(), source };
-    // The later directive wins. `tungstenite` traces every frame of a WebSocket, tokens included.
-    let secretive = "tungstenite=info";
-    let filter = EnvFilter::try_new(format!("{directives},{secretive}")).map_err(wrong)?;
-    let registry = tracing_subscriber::registry().with(filter);
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    match lines {
-        Lines::Text => registry.with(layer.with_ansi(false)).try_init()?,
-        Lines::Json => registry.with(layer.json().flatten_event(true)).try_init()?,
-    }
-    Ok(())
-}
 
 /// The process's metrics.
 #[derive(Clone)]

@@ -105,6 +105,9 @@ async fn by_hand(walk: &Journey, bob: &As, queue: &str) {
     let sent = walk.go("send", ("POST", &messages), bob, two, 201).await;
     let one = format!("{messages}/{}", sent["results"][0]["id"].as_str().unwrap());
     walk.go("look", ("GET", &one), bob, Value::Null, 200).await;
+    walk.go("lease", ("POST", &format!("{queue}/leases")), bob, json!({}), 200).await;
+    walk.go("end", ("POST", &format!("{one}/releases")), bob, json!({ "outcome": "failed" }), 204)
+        .await;
     walk.go("delete", ("DELETE", &one), bob, Value::Null, 204).await;
     let other = format!("{messages}/{}", sent["results"][1]["id"].as_str().unwrap());
     walk.go("sooner", ("PATCH", &other), bob, json!({ "delay_seconds": 60 }), 200).await;

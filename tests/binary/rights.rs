@@ -202,6 +202,14 @@ impl World {
         leased["messages"][0]["receipt"].as_str().unwrap().to_owned()
     }
 
+    /// The id of a message that the owner holds, of a queue or of a reader of a topic.
+    async fn leased_id(&self, stream: &str, reader: &str) -> String {
+        let (owner, one) = (&self.callers["owner"], json!({ "messages": [{ "body": "a" }] }));
+        self.must("POST", &format!("{stream}/messages"), owner, one).await;
+        let leased = self.must("POST", &format!("{stream}{reader}/leases"), owner, json!({})).await;
+        leased["messages"][0]["id"].as_str().unwrap().to_owned()
+    }
+
     /// Makes anew what one call of the operation needs to succeed for a caller with the right: its path, its
     /// body and its credentials.
     async fn prepared(&mut self, operation: &Operation, caller: &str) -> (String, Value, As) {
@@ -212,6 +220,12 @@ impl World {
             path = path.replace("{queue}", &queue).replace("{username}", "*");
             if path.contains("{receipt}") {
                 path = path.replace("{receipt}", &self.receipt(&queue).await);
+            }
+            if operation.id == "end_lease" {
+                path = path.replace(
+                    "{message_id}",
+                    &self.leased_id(&format!("/v1/queues/{queue}"), "").await,
+                );
             }
             if path.contains("{message_id}") {
                 let later = json!({ "messages": [{ "body": "a", "delay_seconds": 600 }] });
@@ -230,6 +244,11 @@ impl World {
             path = path.replace("{subscription}", subscription);
             if path.contains("{receipt}") {
                 path = path.replace("{receipt}", &self.published(&topic).await);
+            }
+            if operation.id == "end_subscription_lease" {
+                let id =
+                    self.leased_id(&format!("/v1/topics/{topic}"), "/subscriptions/there").await;
+                path = path.replace("{message_id}", &id);
             }
             if path.contains("{message_id}") {
                 path = path.replace("{message_id}", &self.published_id(&topic).await);

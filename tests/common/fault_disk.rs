@@ -6,14 +6,18 @@
 //! It is sparse like a real file: only blocks that were written take up space, and `set_cap` is
 //! the size of the disk in such blocks. A sync covers only its own file.
 //!
+//! A sync that fails does what Linux does: it forgets some of the pending writes for good, and readers go on seeing them
+//! until the cache is dropped.
+//!
 //! An *image* is both files in one piece: the length of the first in eight bytes, the first, the second.
 //!
 //! Self-contained: use it with `#[path = "../common/fault_disk.rs"] mod fault_disk;`.
 #![allow(dead_code, missing_docs)]
 
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use tertulia::base::seams::{BlockFile, Disk};
+use tertulia::base::seams::{BallastFile, BlockFile, Disk};
 use tertulia::config::StoreSettings;
 
 const SECTOR: usize = 512;
@@ -67,6 +71,8 @@ struct FileState {
     pending: Vec<Pending>,
     /// Blocks of `now` that were written to.
     taken: Vec<bool>,
+    /// `now` shows writes that a failed sync has forgotten.
+    shows_lost: bool,
 }
 
 #[derive(Debug, Default)]
@@ -80,6 +86,11 @@ struct State {
     hold_sync: bool,
     syncs_held: usize,
     cap: Option<u64>,
+    ballast_bytes: u64,
+    has_had_ballast: bool,
+    /// Writes that were refused for lack of room, and whether the last write was one.
+    refused_writes: u64,
+    is_out_of_room: bool,
     /// How many more writes, length changes and syncs there are until the power fails by itself.
     operations_left: Option<u64>,
     operations: u64,
@@ -100,6 +111,7 @@ impl FaultDisk {
             durable: file.to_vec(),
             pending: Vec::new(),
             taken: file.chunks(BLOCK).map(|block| block != [0; BLOCK]).collect(),
+            shows_lost: false,
         });
         disk
     }
@@ -118,7 +130,9 @@ impl FaultDisk {
         let kept_percent = [33, 66, 95, 100][random.below(4) as usize];
         let [tables, journal] =
             state.files.each_ref().map(|file| file.after_power_loss(&mut random, kept_percent));
-        Self::with_image(image_of([&tables, &journal]))
+        let next = Self::with_image(image_of([&tables, &journal]));
+        next.lock().ballast_bytes = state.ballast_bytes;
+        next
     }
 
     /// The disk as the next process finds it when this one was killed: it has all writes, but those that were
@@ -134,8 +148,10 @@ impl FaultDisk {
                 durable: file.durable.clone(),
                 pending: std::mem::take(&mut file.pending),
                 taken: file.taken.clone(),
+                shows_lost: file.shows_lost,
             });
-            next.cap = state.cap;
+            (next.cap, next.ballast_bytes) = (state.cap, state.ballast_bytes);
+            next.has_had_ballast = state.has_had_ballast;
         }
         disk
     }
@@ -180,6 +196,28 @@ impl FaultDisk {
         self.lock().cap = cap;
     }
 
+    /// Another program takes every byte that is free now.
+    pub fn fill_up(&self) {
+        let mut state = self.lock();
+        state.cap = Some(state.taken_bytes());
+    }
+
+    /// How many writes were refused for lack of room.
+    pub fn refused_writes(&self) -> u64 {
+        self.lock().refused_writes
+    }
+
+    /// Whether the last write found no room, although the store has had a ballast.
+    pub fn has_failed_for_room(&self) -> bool {
+        let state = self.lock();
+        state.is_out_of_room && state.has_had_ballast
+    }
+
+    /// Whether readers see writes that a failed sync has forgotten.
+    pub fn shows_lost_writes(&self) -> bool {
+        self.lock().files.iter().any(|file| file.shows_lost && file.now != file.uncached())
+    }
+
     /// Syncs do not return until `release_sync` (or the power goes).
     pub fn hold_sync(&self) {
         self.lock().hold_sync = true;
@@ -209,7 +247,7 @@ impl FaultDisk {
         self.lock().operations
     }
 
-    /// Bytes of blocks that were written to.
+    /// Bytes of blocks that were written to, and of the ballast.
     pub fn taken_bytes(&self) -> u64 {
         self.lock().taken_bytes()
     }
@@ -255,7 +293,7 @@ impl Pending {
 
 impl State {
     fn taken_bytes(&self) -> u64 {
-        self.files.iter().map(FileState::taken_bytes).sum()
+        self.ballast_bytes + self.files.iter().map(FileState::taken_bytes).sum::<u64>()
     }
 
     /// Counts an operation. The power may fail during it: then the write is pending, and fails.
@@ -297,6 +335,19 @@ impl FileState {
         image
     }
 
+    /// What a reader sees once the cache is dropped.
+    fn uncached(&self) -> Vec<u8> {
+        let mut image = self.durable.clone();
+        self.pending.iter().for_each(|pending| pending.apply(&mut image));
+        image
+    }
+
+    /// Of the pending writes some reach the disk, and the others never will. The file's length is not lost.
+    fn fail_sync(&mut self, seed: u64) {
+        self.durable = self.after_power_loss(&mut Xorshift::new(seed), 33);
+        (self.pending, self.shows_lost) = (vec![Pending::Len(self.now.len() as u64)], true);
+    }
+
     /// Blocks of a write that take up space for the first time.
     fn new_blocks(&self, offset: u64, len: usize) -> Vec<usize> {
         let (first, end) = (offset as usize / BLOCK, (offset as usize + len).div_ceil(BLOCK));
@@ -321,6 +372,27 @@ impl Disk for FaultDisk {
 
     fn journal(&self) -> Arc<dyn BlockFile> {
         Arc::new(FaultFile(self.clone(), 1))
+    }
+
+    fn ballast(&self) -> Arc<dyn BallastFile> {
+        Arc::new(self.clone())
+    }
+}
+
+impl BallastFile for FaultDisk {
+    fn bytes(&self) -> io::Result<u64> {
+        Ok(self.lock().ballast_bytes)
+    }
+
+    fn resize(&self, bytes: u64) -> io::Result<()> {
+        let mut state = self.lock();
+        let more = bytes.saturating_sub(state.ballast_bytes);
+        if more > 0 && state.cap.is_some_and(|cap| state.taken_bytes() + more > cap) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        state.ballast_bytes = bytes;
+        state.has_had_ballast |= bytes > 0;
+        Ok(())
     }
 }
 
@@ -349,7 +421,10 @@ impl BlockFile for FaultFile {
         }
         let new = state.files[self.1].new_blocks(offset, bytes.len());
         let needed = (new.len() * BLOCK) as u64;
-        if state.cap.is_some_and(|cap| needed > 0 && state.taken_bytes() + needed > cap) {
+        state.is_out_of_room =
+            state.cap.is_some_and(|cap| needed > 0 && state.taken_bytes() + needed > cap);
+        if state.is_out_of_room {
+            state.refused_writes += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         state.files[self.1].put(Pending::Write(offset, bytes.to_vec()));
@@ -391,11 +466,23 @@ impl BlockFile for FaultFile {
         state.syncs_held -= 1;
         cut(state.power_is_off)?;
         if state.fail_sync {
+            let seed = state.operations;
+            state.files[self.1].fail_sync(seed);
             return Err(io::Error::other("EIO on fsync"));
         }
         state.syncs += 1;
         let covered: Vec<_> = state.files[self.1].pending.drain(..covered).collect();
         covered.iter().for_each(|pending| pending.apply(&mut state.files[self.1].durable));
+        Ok(())
+    }
+
+    fn forget_cache(&self, range: Range<u64>) -> io::Result<()> {
+        let file = &mut self.0.lock().files[self.1];
+        if file.shows_lost {
+            let [start, end] = [range.start, range.end].map(|at| file.now.len().min(at as usize));
+            let uncached = file.uncached();
+            file.now[start..end].copy_from_slice(&uncached[start..end]);
+        }
         Ok(())
     }
 

@@ -74,7 +74,8 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<HandClock>) -> Node {
         password_cost_log2: 4,
         metrics: Arc::new(String::new),
         peer_tls: true,
-        before_listening: None,
+        before_serving: None,
+        readiness: Default::default(),
     };
     let mut settings = Settings::default();
     settings.store.segment_bytes = SMALL_STORE.segment_bytes / 4;

@@ -752,6 +752,16 @@ impl Three {
         operations.find(&stream.anew(), SubscriptionId::QUEUE, id, u64::MAX).await.unwrap()
     }
 
+    /// The leases that a node finds on a message.
+    pub async fn running_leases_at(
+        &self,
+        node: usize,
+        dot: Dot,
+    ) -> Vec<tertulia::protocol::lease::Attempt> {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        operations.running_leases(&stream.anew(), SubscriptionId::QUEUE, dot).await.unwrap()
+    }
+
     /// Redrives dead letters through a node.
     pub async fn redrive_at(&self, node: usize, max: usize) -> Redriven {
         let Member { operations, stream, .. } = &self.0.members[node];

@@ -5,5 +5,6 @@ mod birth;
 #[path = "../common/mod.rs"]
 mod common;
 mod names;
+mod slow_start;
 mod three_in_process;
 mod three_nodes;

@@ -8,6 +8,7 @@ mod catching_up;
 mod contents;
 mod damaged;
 mod deaths;
+mod ended_leases;
 mod gate;
 mod gathering;
 mod membership;

@@ -164,7 +164,8 @@ impl Cluster {
             password_cost_log2: 1,
             metrics: Arc::new(String::new),
             peer_tls: false,
-            before_listening: None,
+            before_serving: None,
+            readiness: Default::default(),
         }
     }
 
@@ -415,7 +416,13 @@ impl Cluster {
             self.whole_ms.set(sim.elapsed().as_millis() as u64);
         }
         match *fault {
-            Fault::DiskFull { node, .. } => self.machines[node].disk.borrow().life().set_cap(None),
+            Fault::DiskFull { node, .. } => {
+                let disk = self.machines[node].disk.borrow();
+                if disk.life().refused_writes() > 0 {
+                    self.shared.saw(sometimes::LAST_BYTE, 1);
+                }
+                disk.life().set_cap(None);
+            }
             Fault::SlowSync { node, .. } => self.machines[node].tempo.set(None),
             Fault::Pause { node, .. } => {
                 self.machines[node].tempo.set(None);
@@ -445,6 +452,11 @@ impl Cluster {
         for (_, fault) in over {
             self.lift(sim, &fault);
         }
+        for (_, fault) in self.ends.borrow().iter() {
+            if let Fault::DiskFull { node, spare_bytes: 0, .. } = fault {
+                self.machines[*node].disk.borrow().life().fill_up();
+            }
+        }
         if let Some(left) = self.shared.survivor.take() {
             self.machines[left].recovers.set(true);
             self.end(sim, left, End::Killed, RESTART_MS);
@@ -460,6 +472,9 @@ impl Cluster {
                     if let Some(place) = machine.rots.take() {
                         self.flip(at, place);
                     }
+                    if machine.disk.borrow().life().shows_lost_writes() {
+                        self.shared.saw(sometimes::CACHE_LIED, 1);
+                    }
                     *machine.process.borrow_mut() = Process::Running;
                     sim.bounce(machine.name.as_str());
                 }
@@ -469,9 +484,11 @@ impl Cluster {
                 }
                 (Process::Ended(why), _) => {
                     self.note(sim, &format!("{} ended: {why}", machine.name));
+                    let has_starved = machine.disk.borrow().life().has_failed_for_room();
+                    assert!(!has_starved, "R9: {} has ended for lack of room: {why}", machine.name);
                     let (end, down_ms) = match machine.failing.get() {
                         _ if machine.is_lost.take() => (End::Wiped, RESTART_MS),
-                        // The machine runs on, but what the failed fsync covered may be gone.
+                        Some((fate, down_ms)) if fate.is_multiple_of(2) => (End::Killed, down_ms),
                         Some((fate, down_ms)) => (End::PowerLoss(fate), down_ms),
                         None => (End::Killed, RESTART_MS),
                     };

@@ -28,11 +28,12 @@ pub enum Fault {
     Loss { from: usize, to: usize, per_mille: u64, ms: u64 },
     /// Messages take longer.
     Delay { from: usize, to: usize, max_ms: u64, ms: u64 },
-    /// fsync fails: the process must end, and what was not synced is kept, lost or torn.
+    /// fsync fails: the process must end, and what was not synced is kept, lost or torn. With an even `fate` the
+    /// machine runs on, and its cache still shows what was lost.
     FailSync { node: usize, fate: u64, down_ms: u64 },
     /// Writes fail.
     FailWrites { node: usize, fate: u64, down_ms: u64 },
-    /// The disk has only so many bytes left.
+    /// The disk has only so many bytes left. With none, another program also takes every byte that comes free.
     DiskFull { node: usize, spare_bytes: u64, ms: u64 },
     /// fsync takes about so long.
     SlowSync { node: usize, sync_ms: u64, ms: u64 },
@@ -216,7 +217,7 @@ fn one(kind: &str, random: &mut Xorshift, seed: u64, nodes: usize) -> Fault {
         "fail_sync" => Fault::FailSync { node, fate, down_ms },
         "fail_writes" => Fault::FailWrites { node, fate, down_ms },
         "disk_full" => {
-            let spare_bytes = [random.below(64 << 10), 64 << 20][random.below(2) as usize];
+            let spare_bytes = [random.below(64 << 10), 64 << 20, 0, 0][random.below(4) as usize];
             Fault::DiskFull { node, spare_bytes, ms }
         }
         "slow_sync" => Fault::SlowSync { node, sync_ms: 20 + random.below(1_500), ms },

@@ -19,6 +19,8 @@ pub const FORGOTTEN: &str = "names that were free everywhere were forgotten";
 pub const RESTORED: &str = "a disk was put back to what it was";
 pub const DAMAGED: &str = "a message did not open, and its node knew";
 pub const RENEWED: &str = "a stream whose rows were damaged was copied anew";
+pub const LAST_BYTE: &str = "a node wrote to a disk that was full to the last byte";
+pub const CACHE_LIED: &str = "a node started on a cache that showed what a failed fsync had lost";
 const OWN_ROW_FLIPPED: &str = "a row about the node itself was damaged";
 const RECORD_FLIPPED: &str = "a decided record was damaged";
 const VOTE_FLIPPED: &str = "a vote on a record was damaged";
@@ -53,7 +55,9 @@ const TAKEN_UNSEEN: &str = "auto_ack ended without an answer";
 const EXTENDED: &str = "a lease was extended";
 const RELEASED: &str = "a lease was released and its message came again";
 const RACED: &str = "two sends of one key overlapped";
-const POINTS: [&str; 44] = [
+const POINTS: [&str; 46] = [
+    LAST_BYTE,
+    CACHE_LIED,
     OWN_ROW_FLIPPED,
     RECORD_FLIPPED,
     VOTE_FLIPPED,

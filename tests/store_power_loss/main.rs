@@ -7,6 +7,7 @@ mod eventually;
 #[path = "../common/fault_disk.rs"]
 mod fault_disk;
 mod segments;
+mod sick_disks;
 
 use fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use std::collections::BTreeMap;

@@ -1,5 +1,6 @@
 //! Messages by hand: look at one, delete it, redrive. What shares its path with sends is there.
 
+use super::settlements::end_lease;
 use crate::api::auth::Auth;
 use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::browse::{
@@ -7,6 +8,7 @@ use crate::api::dto::browse::{
     RescheduleResult,
 };
 use crate::api::dto::scalars::Time;
+use crate::api::dto::settlements::ReleaseRequest;
 use crate::api::params::{MessageSegment, Path, QueueSegment};
 use crate::api::problem::Problem;
 use crate::broker::messages::browse;
@@ -75,6 +77,24 @@ impl Browsing {
         let moving = messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into());
         let moved = Box::pin(moving).await?;
         Ok(JsonResponse::ok(RescheduleResult { id: moved.id, ready_at: Time(moved.ready_ms) }))
+    }
+
+    /// End a consumer's lease
+    #[oai(
+        path = "/queues/:queue/messages/:message_id/releases",
+        method = "post",
+        operation_id = "end_lease"
+    )]
+    async fn end_lease(
+        &self,
+        auth: Auth,
+        /// The queue's name.
+        queue: Path<QueueSegment>,
+        /// The message's id: paste yours.
+        message_id: Path<MessageSegment>,
+        body: JsonBody<ReleaseRequest>,
+    ) -> Result<Empty, Problem> {
+        end_lease(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
     }
 
     /// Bring dead letters back

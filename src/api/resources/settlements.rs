@@ -148,18 +148,31 @@ pub(in crate::api) async fn settle_one(
     settlement: Settlement,
 ) -> Result<Option<ExtendedLease>, Problem> {
     let settling = broker.messages.settle(by, source, vec![settlement]);
-    let verdicts = settling.await.map_err(|refusal| match refusal {
-        Refusal::Invalid(mut faults) => {
-            for fault in &mut faults {
-                if let Some(field) = fault.field.strip_prefix("settlements[0].") {
-                    fault.field = field.to_owned();
-                }
-            }
-            Problem::faults(faults)
-        }
-        other => other.into(),
-    })?;
+    let verdicts = settling.await.map_err(of_only_settlement)?;
     let verdict = verdicts.into_iter().next();
     let verdict = verdict.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
     judge(verdict).map_err(|(_, problem)| problem)
+}
+
+/// Ends the lease on a message, whoever holds it.
+pub(super) async fn end_lease(
+    auth: &Auth,
+    source: Source<'_>,
+    id: &str,
+    body: ReleaseRequest,
+) -> Result<Empty, Problem> {
+    let release = release(String::new(), body.outcome, body.delay_seconds, body.reason);
+    let ending = Box::pin(auth.app.broker.messages.end_lease(&auth.caller, source, id, release));
+    ending.await.map(|()| Empty::done()).map_err(of_only_settlement)
+}
+
+/// A refusal for a request whose body is the one settlement that the broker was given.
+fn of_only_settlement(refusal: Refusal) -> Problem {
+    let Refusal::Invalid(mut faults) = refusal else { return refusal.into() };
+    for fault in &mut faults {
+        if let Some(field) = fault.field.strip_prefix("settlements[0].") {
+            fault.field = field.to_owned();
+        }
+    }
+    Problem::faults(faults)
 }

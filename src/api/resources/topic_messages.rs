@@ -2,7 +2,7 @@
 
 use super::browse::{page_of, whole};
 use super::messages::{judge_batch, receive_from};
-use super::settlements::{extend_one, settle_all, settle_one};
+use super::settlements::{end_lease, extend_one, settle_all, settle_one};
 use crate::api::auth::Auth;
 use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::browse::{
@@ -157,6 +157,26 @@ impl TopicMessages {
         let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
         let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
         Ok(whole(message))
+    }
+
+    /// End a consumer's lease in a subscription
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/messages/:message_id/releases",
+        method = "post",
+        operation_id = "end_subscription_lease"
+    )]
+    async fn end_lease(
+        &self,
+        auth: Auth,
+        /// The topic's name.
+        topic: Path<TopicSegment>,
+        /// The subscription's name.
+        subscription: Path<SubscriptionSegment>,
+        /// The message's id: paste yours.
+        message_id: Path<MessageSegment>,
+        body: JsonBody<ReleaseRequest>,
+    ) -> Result<Empty, Problem> {
+        end_lease(&auth, source(&topic, &subscription), &message_id.0.0, body.0).await
     }
 
     /// Receive messages of a subscription

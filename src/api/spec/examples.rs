@@ -43,6 +43,9 @@ pub fn request(operation: &str) -> Option<&'static str> {
             r#"{"max_messages": 1, "wait_seconds": 5, "lease_seconds": 600}"#
         }
         "extend_lease" | "extend_subscription_lease" => r#"{"lease_seconds": 600}"#,
+        "end_lease" | "end_subscription_lease" => {
+            r#"{"outcome": "failed", "reason": "its consumer is gone"}"#
+        }
         "release_message" | "release_subscription_message" => r#"{"outcome": "handed_back"}"#,
         "settle_messages" | "settle_subscription_messages" => {
             r#"{"ack": ["AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU"]}"#

@@ -42,6 +42,11 @@ static LINKS: &[OperationLinks] = &[
         to: &["ack_message", "extend_lease", "release_message"],
         with: &[QUEUE, RECEIPT],
     },
+    OperationLinks {
+        from: "receive_messages",
+        to: &["end_lease"],
+        with: &[QUEUE, ("message_id", "$response.body#/messages/0/id")],
+    },
     OperationLinks { from: "put_topic", to: &["publish_messages"], with: &[TOPIC] },
     OperationLinks {
         from: "put_subscription",

@@ -55,14 +55,21 @@ impl Access {
         }
     }
 
-    /// Makes sure that the configured administrator exists and is one. The password is set only
-    /// when the user is made by this call. For the start.
+    /// Makes the configured administrator, once for each name: a record says that it was done, so a user that was
+    /// removed or demoted since does not return. The password is set only when the user is made by this call.
     ///
     /// # Errors
     /// `Invalid` when name or password may not be, `Overloaded`, `NotEnoughReplicas`.
     pub async fn ensure_admin(&self, name: &str, password: &str) -> BrokerResult<()> {
         let name = UserName::parse(name)
             .map_err(|e| Refusal::invalid("username", "name", e.to_string()))?;
+        let made = RecordKey::new(Kind::FirstAdmin, name.as_str());
+        if self.catalog.get(&made).is_none() {
+            self.records.confirm(&made).await?;
+        }
+        if self.catalog.get(&made).is_some() {
+            return Ok(());
+        }
         if self.catalog.user(&name).is_none() {
             new_user(name.as_str(), password)?;
             match self.create_user(&name, password, UserStanding::Admin, THIS_NODE).await {
@@ -83,7 +90,12 @@ impl Access {
         if self.make_admin(&name).await? {
             note_appointed(name.as_str(), "as configured");
         }
-        Ok(())
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (generation, value) = (Generation::random(&*self.rng), Value::FirstAdmin(user.id));
+            let first = Step::Write(Draft { generation, state: RecordState::Live, value });
+            Ok(latest.cloned().map_or(first, Step::Keep))
+        };
+        self.records.alter(&made, rule).await.map(drop)
     }
 
     /// Makes the oldest trusted user the administrator of a cluster that has none, and none configured. The choice

@@ -2,6 +2,8 @@
 
 pub mod browse;
 pub mod consumers;
+pub mod depths;
+mod end_lease;
 pub(super) mod expiry;
 pub(super) mod links;
 pub mod publish;
@@ -54,6 +56,7 @@ pub struct Messaging {
     waits: Shares<UserId>,
     memory: Memory,
     meters: usage::Meters,
+    depths: depths::LastDepths,
 }
 
 impl Messaging {
@@ -82,6 +85,7 @@ impl Messaging {
             waits: Shares::new(RECEIVERS_WAITING_MAX),
             memory: memory.clone(),
             meters: usage::Meters::default(),
+            depths: depths::LastDepths::default(),
         }
     }
 

@@ -90,14 +90,25 @@ impl Messaging {
         source: Source<'_>,
         settlements: Vec<Settlement>,
     ) -> BrokerResult<Vec<Verdict>> {
-        let mut reading = self.reading(by, source, Right::Receive).await?;
+        self.settle_with(Right::Receive, by, source, settlements).await
+    }
+
+    /// [`Self::settle`] for a caller who needs this right.
+    pub(super) async fn settle_with(
+        &self,
+        right: Right,
+        by: &Caller,
+        source: Source<'_>,
+        settlements: Vec<Settlement>,
+    ) -> BrokerResult<Vec<Verdict>> {
+        let mut reading = self.reading(by, source, right).await?;
         check_batch(&settlements)?;
         let mut opened = self.judge_receipts(&reading, &settlements);
         let is_stale = |it: &Result<Receipt, Verdict>| matches!(it, Err(Verdict::Lost));
         if opened.iter().any(is_stale) {
             match self.records.confirm_all(&source.keys()?).await {
                 Ok(()) => {
-                    reading = self.reading(by, source, Right::Receive).await?;
+                    reading = self.reading(by, source, right).await?;
                     opened = self.judge_receipts(&reading, &settlements);
                 }
                 // Without the homes these stay unknown. The other receipts are settled all the same.

@@ -79,7 +79,7 @@ impl Children {
     /// Tells them a second time: they end at once.
     pub(super) fn end_at_once(&self) {
         for pid in self.running.values().filter_map(|running| running.pid) {
-            let _ = kill_process(pid, Signal::TERM);
+            let _ = kill_process(pid, Signal::INT);
         }
     }
 }

@@ -118,7 +118,9 @@ impl Stream {
         let LoadedReader { meta, mut open, head, read_to, grants, attempts, reasons } = loaded;
         (reader.floor, reader.top, reader.purged) = (meta.floor, meta.floor, meta.purged);
         open.subtract(&reader.purged);
-        (reader.open_count, reader.bytes) = (open.len(), self.sizes.of(&open));
+        reader.open_count = open.len();
+        let has_all = id == SubscriptionId::QUEUE && reader.open_count == self.sizes.len();
+        reader.bytes = if has_all { self.sizes.total() } else { self.sizes.of(&open) };
         reader.open = open;
         let marked = self.marked(&reader);
         for (dot, mark) in &marked {

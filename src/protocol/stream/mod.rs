@@ -249,6 +249,19 @@ impl Stream {
         self.readers.get(&id).map(Reader::counts).unwrap_or_default()
     }
 
+    /// When the oldest message of a reader was sent that is ready or leased, wall time in ms. Of the leases only the
+    /// thousand are looked at that end first.
+    #[must_use]
+    pub fn oldest_sent_ms(&self, id: SubscriptionId) -> Option<u64> {
+        let reader = self.readers.get(&id)?;
+        let leased =
+            reader.leases.iter().take(1_000).filter_map(|(_, dot)| reader.attempts.get(dot));
+        let leased =
+            leased.filter(|live| live.attempt.death.is_none()).map(|live| live.attempt.place);
+        let ready = reader.window.oldest().filter(|_| reader.counts().ready > 0);
+        leased.chain(ready).map(|(hlc, _)| hlc.wall_ms).min()
+    }
+
     /// Whether a message is here, unsettled for some reader.
     #[must_use]
     pub fn is_present(&self, dot: Dot) -> bool {

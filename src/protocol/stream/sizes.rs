@@ -167,23 +167,23 @@ impl Sizes {
         if !rest.is_empty() || u64::from(*first) + sizes.len() as u64 > room {
             return false;
         }
-        for (index, size) in (u64::from(*first)..).zip(sizes) {
-            let dot = match name {
-                Dot::Minted { node, boot, seq } => {
-                    let Some(seq) = seq.checked_mul(BLOCK) else { return false };
-                    Dot::Minted { node, boot, seq: seq + index }
-                }
-                Dot::Derived { link, hop, node, boot, seq } => {
-                    let Some(seq) = seq.checked_mul(BLOCK) else { return false };
-                    Dot::Derived { link, hop, node, boot, seq: seq + index }
-                }
-                Dot::Keyed(_) => name,
-            };
-            let size = usize::try_from(u32::from_le_bytes(*size)).unwrap_or(usize::MAX);
-            if size > 0 {
-                self.insert(dot, size);
-            }
+        let sizes = sizes.iter().map(|size| u32::from_le_bytes(*size));
+        let Some(name) = name.origin() else {
+            sizes.filter(|size| *size > 0).for_each(|size| self.insert(name, size as usize));
+            return true;
+        };
+        if name.1.checked_mul(BLOCK).is_none() || self.blocks.contains_key(&name) {
+            return false;
         }
+        // As a whole: a queue may have millions of messages.
+        let mut block = Block { used: 0, sizes: Box::new([0; BLOCK as usize]) };
+        for (slot, size) in block.sizes[usize::from(*first)..].iter_mut().zip(sizes) {
+            *slot = size;
+            block.used += usize::from(size > 0);
+            self.total += u64::from(size);
+        }
+        self.count += block.used as u64;
+        self.blocks.extend((block.used > 0).then_some((name, block)));
         true
     }
 

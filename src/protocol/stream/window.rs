@@ -40,6 +40,12 @@ impl Window {
         self.ready.keys().chain(self.turns.keys()).copied()
     }
 
+    /// The earliest place of those that wait in memory; if none does, the place before those on the disk.
+    pub(super) fn oldest(&self) -> Option<Place> {
+        let firsts = self.ready.keys().next().into_iter().chain(self.turns.keys().next());
+        firsts.min().copied().or(self.scanned)
+    }
+
     fn last(&self) -> Option<Place> {
         self.ready.last_key_value().map(|(place, _)| *place)
     }

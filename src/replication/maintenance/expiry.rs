@@ -208,6 +208,10 @@ impl Maintenance {
             scan::message(&store, generation, first).ok().flatten()
         };
         let kept = blocking(&**self.replica.spawn(), read).await;
+        // Loaded now, a long queue keeps no client waiting later; and the metrics count what is in memory.
+        if kept.is_some() && self.replica.loaded.has_room() {
+            self.coordinator.touch(stream).await;
+        }
         let now_ms = self.replica.service().now_ms();
         let age_ms = |kept: Kept| now_ms.saturating_sub(kept.received_ms);
         let has_ended = |kept: &Kept| kept.ends_ms(retention_ms) <= now_ms;

@@ -13,6 +13,7 @@ pub mod purge;
 pub mod receive;
 pub(super) mod refill;
 pub(super) mod refused_grants;
+mod running_leases;
 pub mod send;
 pub mod settle;
 pub mod stats;

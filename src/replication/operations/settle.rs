@@ -58,7 +58,11 @@ impl Operations {
             let it =
                 GatheredSettlement { operations, stream: stream.clone(), reader, items, reasons };
             if is_short(&it) {
-                return self.settlements.decide(it).await.unwrap_or(vec![Settled::Unknown; count]);
+                return self
+                    .settlements
+                    .decide(it)
+                    .await
+                    .unwrap_or_else(|| vec![Settled::Unknown; count]);
             }
             return self
                 .settle_round(stream, reader, it.items, Some(it.reasons), &mut |_| {})

@@ -90,6 +90,11 @@ impl LoadedStreams {
         entries.of.get(&generation)?.slot.get().cloned()
     }
 
+    /// Whether another stream can be loaded without evicting one.
+    pub(in crate::replication) fn has_room(&self) -> bool {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).of.len() < self.max
+    }
+
     /// All that are loaded.
     pub(in crate::replication) fn all(&self) -> Vec<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);

@@ -84,6 +84,7 @@ impl Damaged {
     pub fn ailments(&self, disk: &Store) -> Ailments {
         Ailments {
             is_disk_full: disk.is_full(),
+            is_disk_low: disk.is_low(),
             had_damaged_metadata: disk.had_damaged_metadata(),
             damaged_streams: self.len() as u64,
             streams_to_copy: self.to_copy.load(Ordering::Relaxed),

@@ -139,6 +139,12 @@ operations! {
         "For a delayed message that was never received. It is stored anew with its sender and content, \
         under a new id and at the end of its group; deleting the old id does not cancel it. Of two calls at \
         once one sets the time, and both tell it. If it becomes due during the call, it may come twice.";
+    end_lease POST "/v1/queues/{queue}/messages/{message_id}/releases" messages Right("manage");
+        body [204 "The message is given back."]
+        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_LEASED]
+        "Like `release_message`, without the receipt: for a consumer that has died or hangs. If it still works, \
+        the next consumer works beside it, and its receipt is answered `lease-lost`. A repeated call may end the \
+        lease of that next consumer.";
     receive_messages POST "/v1/queues/{queue}/leases" messages Right("receive");
         body [200 "Messages under lease; none when the queue had none."]
         [FORBIDDEN, QUEUE_NOT_FOUND, IN_FLIGHT_LIMIT]
@@ -246,6 +252,12 @@ operations! {
         [200 "The message, with its body."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, MESSAGE_NOT_FOUND]
         "Changes nothing. `explanation` says why it is or is not handed out.";
+    end_subscription_lease
+        POST "/v1/topics/{topic}/subscriptions/{subscription}/messages/{message_id}/releases"
+        subscriptions Creator;
+        body [204 "The message is given back."]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, MESSAGE_NOT_FOUND, NOT_LEASED]
+        "As `end_lease` does in a queue.";
     stream_subscription_messages GET "/v1/topics/{topic}/subscriptions/{subscription}/stream"
         subscriptions Creator;
         [200 "Server-sent events, for as long as you listen."]

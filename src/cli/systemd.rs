@@ -1,0 +1,45 @@
+//! Tells systemd whether the node is ready, and if not, why (`sd_notify(3)`).
+//!
+//! The protocol is one datagram of text; its manual asks programs to send that themselves.
+
+use crate::api::Readiness;
+use std::io;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use tokio::sync::watch;
+
+/// Reports each change of the node's readiness, if the process was started by a service manager that listens.
+pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
+    let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    loop {
+        let text = text_of(&readiness.borrow_and_update());
+        let sent = || -> io::Result<usize> {
+            let address = match name.as_bytes().strip_prefix(b"@") {
+                Some(name) => SocketAddr::from_abstract_name(name)?,
+                None => SocketAddr::from_pathname(&name)?,
+            };
+            let socket = UnixDatagram::unbound()?;
+            socket.set_nonblocking(true)?;
+            socket.send_to_addr(text.as_bytes(), &address)
+        };
+        if let Err(error) = sent() {
+            tracing::warn!(%error, "the service manager at NOTIFY_SOCKET cannot be told the node's state");
+        }
+        if readiness.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn text_of(readiness: &Readiness) -> String {
+    match readiness {
+        Readiness::Ready => "READY=1\nSTATUS=ready\n".to_owned(),
+        // Its start is over: it waits for an administrator.
+        Readiness::NotAMember(why) => format!("READY=1\nSTATUS={why}\n"),
+        Readiness::Starting(why) | Readiness::NotReady(why) => {
+            format!("STATUS={}\n", why.replace('\n', " "))
+        }
+        Readiness::Stopping => "STOPPING=1\nSTATUS=stopping\n".to_owned(),
+    }
+}
