@@ -1,4 +1,4 @@
-# Three nodes behind HAProxy, watched by Prometheus. README.md says how to start it.
+# Three nodes behind HAProxy, watched by Prometheus and Grafana. README.md says how to start it.
 
 x-node: &node
   image: tertulia
@@ -68,7 +68,36 @@ services:
     restart: unless-stopped
     depends_on: { trust: { condition: service_completed_successfully } }
     ports: ["127.0.0.1:9090:9090"]
-    volumes: ["./prometheus.yml:/etc/prometheus/prometheus.yml:ro", "trust:/trust:ro"]
+    environment:
+      API_KEY: ${PROMETHEUS_API_KEY:-}
+    # Prometheus reads a key from a file, not from the environment.
+    entrypoint:
+      - sh
+      - -c
+      - >-
+        printenv API_KEY > /prometheus/api-key;
+        exec prometheus --config.file=/etc/prometheus/prometheus.yml --storage.tsdb.path=/prometheus
+    volumes:
+      - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ./alerts.yml:/etc/prometheus/alerts.yml:ro
+      - trust:/trust:ro
+
+  grafana:
+    image: grafana/grafana:11.6.9
+    restart: unless-stopped
+    depends_on: [prometheus]
+    ports: ["127.0.0.1:3000:3000"]
+    environment:
+      # Whoever reaches the port may look. Nobody logs in, so there is no default password.
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
+      GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/tertulia.json
+    volumes:
+      - ./grafana-datasources.yml:/etc/grafana/provisioning/datasources/tertulia.yml:ro
+      - ./grafana-dashboards.yml:/etc/grafana/provisioning/dashboards/tertulia.yml:ro
+      - ./dashboard.json:/etc/grafana/dashboards/tertulia.json:ro
 
 volumes:
   node-1:
