@@ -230,7 +230,9 @@ impl Maintenance {
         let op = StoreOp { header: link.target.header(), envelopes, closed: DotSet::new() };
         let request = Arc::new(Request::Store(op));
         let local = self.coordinator.own_vote(request.clone());
-        self.operations.count_stores(&link.target, request, votes, local, false).await
+        self.operations
+            .count_stores(&link.target, request, votes, local, (false, &mut |_| {}))
+            .await
     }
 
     async fn move_copies(

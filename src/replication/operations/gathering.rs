@@ -20,7 +20,7 @@ pub(super) type Waiting<R> = (R, oneshot::Sender<<R as Gathered>::Outcome>);
 /// A request that may be decided together with others.
 pub(super) trait Gathered: Sized + Send + 'static {
     /// Only requests of one lane share a batch.
-    type Lane: Ord + Copy + Send;
+    type Lane: Ord + Clone + Send;
     type Outcome: Send;
 
     fn lane(&self) -> Self::Lane;
@@ -60,7 +60,7 @@ impl<R: Gathered> Gatherer<R> {
         let alone = {
             let mut lanes = self.lanes();
             let new = || GatheringLane { turns: 0, waiting: VecDeque::new() };
-            let lane = lanes.entry(key).or_insert_with(new);
+            let lane = lanes.entry(key.clone()).or_insert_with(new);
             if lane.turns < TURNS {
                 lane.turns += 1;
                 Some(vec![(request, tell)])
@@ -76,9 +76,9 @@ impl<R: Gathered> Gatherer<R> {
     }
 
     /// The next batch of a lane. If it is empty, the turn is free again.
-    fn next_batch(&self, key: R::Lane) -> Vec<Waiting<R>> {
+    fn next_batch(&self, key: &R::Lane) -> Vec<Waiting<R>> {
         let (mut lanes, mut batch) = (self.lanes(), Vec::<Waiting<R>>::new());
-        let Some(lane) = lanes.get_mut(&key) else { return batch };
+        let Some(lane) = lanes.get_mut(key) else { return batch };
         let (mut messages, mut bytes) = (0, 0);
         while let Some((mut request, tell)) = lane.waiting.pop_front() {
             if request.stream().deadline.left().is_zero() {
@@ -98,7 +98,7 @@ impl<R: Gathered> Gatherer<R> {
         }
         lane.turns -= usize::from(batch.is_empty());
         if lane.turns == 0 {
-            lanes.remove(&key);
+            lanes.remove(key);
         }
         batch
     }
@@ -135,9 +135,9 @@ impl<R: Gathered> LaneTurn<R> {
 
 impl<R: Gathered> Drop for LaneTurn<R> {
     fn drop(&mut self) {
-        let batch = self.gatherer.next_batch(self.key);
+        let batch = self.gatherer.next_batch(&self.key);
         if !batch.is_empty() {
-            let next = Self { gatherer: self.gatherer.clone(), key: self.key };
+            let next = Self { gatherer: self.gatherer.clone(), key: self.key.clone() };
             task_from_drop(&*self.gatherer.spawn, Box::pin(next.run(batch)));
         }
     }

@@ -17,6 +17,7 @@ mod running_leases;
 pub mod send;
 pub mod settle;
 pub mod stats;
+mod store_rounds;
 mod store_votes;
 pub mod subscribe;
 pub(super) mod take;
@@ -27,7 +28,7 @@ use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
 use crate::base::limits::LARGE_READS_BYTES_MAX;
-use gathered::{GatheredSend, GatheredSettlement};
+use gathered::{GatheredReceive, GatheredSend, GatheredSettlement};
 use gathering::Gatherer;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -40,6 +41,7 @@ pub struct Operations {
     /// A permit for each byte of large messages that may be on its way from the disk.
     large_reads: Arc<Semaphore>,
     sends: Arc<Gatherer<GatheredSend>>,
+    receives: Arc<Gatherer<GatheredReceive>>,
     settlements: Arc<Gatherer<GatheredSettlement>>,
 }
 
@@ -51,6 +53,7 @@ impl Operations {
             repairer: repairer.clone(),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_BYTES_MAX)),
             sends: Gatherer::new(coordinator.replica().spawn().clone()),
+            receives: Gatherer::new(coordinator.replica().spawn().clone()),
             settlements: Gatherer::new(coordinator.replica().spawn().clone()),
         })
     }

@@ -48,7 +48,7 @@ pub struct Delivery {
 }
 
 /// What a receive asks for.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Wanted {
     /// For which reader.
     pub reader: SubscriptionId,
@@ -170,6 +170,17 @@ impl Granted {
     pub fn hand_over(mut self) -> Vec<Delivery> {
         std::mem::take(&mut self.deliveries)
     }
+
+    /// Takes out the first messages, so many at most, for another client.
+    pub(super) fn split_off(&mut self, count: usize) -> Self {
+        let deliveries = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
+        Self {
+            operations: self.operations.clone(),
+            stream: self.stream.clone(),
+            deliveries,
+            ..*self
+        }
+    }
 }
 
 impl Drop for Granted {
@@ -183,11 +194,8 @@ impl Drop for Granted {
 }
 
 impl Operations {
-    /// Leases messages that are there now. Empty: there is none.
-    ///
-    /// # Errors
-    /// [`ReceiveError`], and nothing is leased.
-    pub async fn try_receive(
+    /// [`Self::try_receive`] in a decision of its own.
+    pub(super) async fn receive_alone(
         self: &Arc<Self>,
         stream: &StreamRef,
         wanted: &Wanted,

@@ -2,19 +2,16 @@
 
 use super::Operations;
 use super::gathered::{GatheredSend, is_short};
-use super::store_votes::Sent;
+use super::store_votes::EarlyAnswers;
 use crate::base::clock::Clock;
 use crate::base::hlc::Hlc;
 use crate::base::ids::{SubscriptionId, UserId};
-use crate::base::rules::{Rule, rule_on};
 use crate::base::seams::long_work;
 use crate::crdt::dot::Dot;
 use crate::message::envelope::{Content, Envelope, GroupHash, Header, Original};
-use crate::protocol::op::{Answer, ReplicaRefusal, Reply, Request, StoreOp, StoreVote};
-use crate::protocol::quorum::Tally;
+use crate::protocol::op::{ReplicaRefusal, Reply, Request, StoreVote};
 use crate::protocol::stream::{MessageId, StreamKind};
 use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::quorum::peers::CallError;
 use crate::replication::quorum::routing::Route;
 use crate::replication::replica::StoreFailed;
 use crate::replication::replica::routes::Routes;
@@ -22,14 +19,8 @@ use crate::replication::replica::rows::ROW_BYTES;
 use crate::security::sealing::{content_mac, seal_message};
 use crate::store::WriteClass;
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Notify;
-
-/// How long `durability=all` waits for the copies beyond the majority.
-const ALL_COPIES_TIME: Duration = Duration::from_secs(5);
 
 /// How often filters are evaluated anew because the subscriptions have changed.
 const SETS_MAX: usize = 64;
@@ -103,7 +94,7 @@ pub enum Stored {
 
 impl Stored {
     /// The outcome after one more round, which cannot undo what this round has or may have stored [R30].
-    fn followed_by(self, next: Self) -> Self {
+    pub(super) fn followed_by(self, next: Self) -> Self {
         match (&self, &next) {
             (Self::Done { .. }, _) | (Self::Unknown, Self::NotStored(_)) => self,
             _ => next,
@@ -155,10 +146,7 @@ impl Operations {
         let (operations, count) = (self.clone(), messages.len());
         let send =
             GatheredSend { operations, stream: stream.clone(), sender: sender.clone(), messages };
-        // Near `max_bytes` another replica would refuse a whole batch for the sake of one message.
-        let is_bounded =
-            self.replica.bounds(stream.generation).is_some_and(|(_, it)| it.bytes_max > 0);
-        if all_copies || is_bounded || !is_short(&send) {
+        if all_copies || self.is_near_its_bound(stream) || !is_short(&send) {
             // Boxed: all sends would carry the size of this future.
             return Box::pin(self.store_alone(stream, sender, &send.messages, all_copies)).await;
         }
@@ -174,7 +162,7 @@ impl Operations {
         all_copies: bool,
     ) -> Vec<Stored> {
         let messages: Vec<_> = messages.iter().map(|message| (sender, message)).collect();
-        match self.store_together(stream, &messages, all_copies).await {
+        match self.store_together(stream, &messages, all_copies, &mut |_| {}).await {
             Ok(stored) => stored,
             // One by one: a message that is known already, or small enough, is not refused with the others.
             Err(ReplicaRefusal::Full | ReplicaRefusal::TooManyKeys) if messages.len() > 1 => {
@@ -182,7 +170,9 @@ impl Operations {
                 for message in messages.chunks(1) {
                     let alone = match stream.deadline.left().is_zero() {
                         true => Err(ReplicaRefusal::Overloaded),
-                        false => self.store_together(stream, message, all_copies).await,
+                        false => {
+                            self.store_together(stream, message, all_copies, &mut |_| {}).await
+                        }
                     };
                     each.extend(alone.unwrap_or_else(|why| vec![Stored::NotStored(why)]));
                 }
@@ -199,6 +189,7 @@ impl Operations {
         stream: &StreamRef,
         messages: &[(&Sender, &Outgoing)],
         all_copies: bool,
+        early: &mut EarlyAnswers<'_>,
     ) -> Result<Vec<Stored>, ReplicaRefusal> {
         for _ in 0..SETS_MAX {
             match self.originate(stream, messages).await {
@@ -207,7 +198,7 @@ impl Operations {
                 Err(refusal) => return Err(refusal),
                 Ok((request, votes, local)) => {
                     let mut stored =
-                        self.count_stores(stream, request, votes, local, all_copies).await;
+                        self.count_stores(stream, request, votes, local, (all_copies, early)).await;
                     self.recount_duplicates(stream, &mut stored);
                     return Ok(stored);
                 }
@@ -343,116 +334,6 @@ impl Operations {
         let sealed = seal_message(&stream.key, &header.dot, &bound, plain, self.coordinator.rng());
         Arc::new(Envelope { header, nonce: sealed.nonce, sealed: sealed.bytes.into(), original })
     }
-
-    /// Has replicas store messages and counts their votes. When the layout changes meanwhile all replicas are
-    /// asked anew: votes of two views are never added up [R3].
-    pub(in crate::replication) async fn count_stores(
-        &self,
-        stream: &StreamRef,
-        request: Arc<Request>,
-        own: Vec<StoreVote>,
-        local: impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static,
-        all_copies: bool,
-    ) -> Vec<Stored> {
-        let Request::Store(op) = &*request else { return Vec::new() };
-        let asked = request.clone();
-        let (mut stored, mut has_moved) =
-            self.count_once(stream, asked, (own.clone(), true), local, all_copies).await;
-        let mut stream = Cow::Borrowed(stream);
-        while has_moved && !stream.deadline.left().is_zero() {
-            let Some(later) = self.coordinator.later_view(&stream).await else { break };
-            stream = Cow::Owned(later);
-            let op = StoreOp { header: stream.header(), ..op.clone() };
-            let request = Arc::new(Request::Store(op));
-            let local = self.coordinator.own_vote(request.clone());
-            let again = self.count_once(&stream, request, (own.clone(), false), local, all_copies);
-            let (next, moves_on) = again.await;
-            has_moved = moves_on;
-            stored =
-                stored.into_iter().zip(next).map(|(first, next)| first.followed_by(next)).collect();
-        }
-        stored
-    }
-
-    /// One round at the replicas, and whether to repeat it because one of them is in another view.
-    async fn count_once(
-        &self,
-        stream: &StreamRef,
-        request: Arc<Request>,
-        (own, is_first_round): (Vec<StoreVote>, bool),
-        local: impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static,
-        all_copies: bool,
-    ) -> (Vec<Stored>, bool) {
-        let Request::Store(op) = &*request else { return (Vec::new(), false) };
-        let mut has_moved = false;
-        let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| Sent {
-            id: MessageId::of((envelope.header.hlc, envelope.header.dot)),
-            matched: envelope.header.matched.len(),
-            is_duplicate: vote == StoreVote::Known,
-            is_here: vote != StoreVote::OtherContent,
-            is_first_round,
-            tally: Tally::new(stream.view.clone()),
-            clash: Tally::new(stream.view.clone()),
-            earlier: Tally::new(stream.view.clone()),
-            refusal: ReplicaRefusal::OtherContent,
-        };
-        let mut sent: Vec<Sent> = op.envelopes.iter().zip(own).map(new).collect();
-        // A replica that knows numbers never drawn here would take the next messages for known ones [R14].
-        let mut beyond = 0;
-        let is_beyond = |number| {
-            rule_on(Rule::NumbersComeFromTheirNode)
-                && number > self.replica.minted(stream.generation)
-        };
-        let certain = Notify::new();
-        let counting =
-            self.coordinator.ask(stream, request.clone(), None, local, |node, answer| {
-                for (i, sent) in sent.iter_mut().enumerate() {
-                    match &answer {
-                        Ok(Answer::Stored(votes)) => match votes.get(i) {
-                            Some(StoreVote::KnownUpTo(number)) if is_beyond(*number) => {
-                                beyond = beyond.max(*number);
-                                sent.lost(node);
-                            }
-                            vote => sent.count(node, vote),
-                        },
-                        Ok(Answer::Refused(why)) => {
-                            has_moved |= *why == ReplicaRefusal::ViewChanged;
-                            sent.refuse(node, *why);
-                        }
-                        Err(CallError::NotAsked) => {
-                            sent.refuse(node, ReplicaRefusal::Overloaded);
-                        }
-                        Ok(_) | Err(CallError::Lost) => sent.lost(node),
-                    }
-                }
-                let is_certain = sent.iter().all(Sent::is_certain);
-                if is_certain && all_copies {
-                    certain.notify_one();
-                }
-                is_certain && (!all_copies || sent.iter().all(|sent| sent.tally.complete()))
-            });
-        tokio::select! {
-            biased;
-            () = counting => {}
-            () = give_up_on_copies(&certain), if all_copies => {}
-        }
-        if beyond > 0 {
-            self.mint_above(stream, beyond).await;
-        }
-        let stored: Vec<Stored> = sent.into_iter().map(Sent::outcome).collect();
-        let is_done = stored.iter().all(|stored| matches!(stored, Stored::Done { .. }));
-        (stored, has_moved && !is_done)
-    }
-
-    async fn mint_above(&self, stream: &StreamRef, number: u64) {
-        tracing::error!(stream = %stream.generation, number, "others know messages never sent here");
-        metrics::counter!("tertulia_numbers_not_drawn_total").increment(1);
-        let replica = &self.replica;
-        let Ok(cell) = replica.cell(stream.generation).await else { return };
-        let size = (WriteClass::Reserve, ROW_BYTES);
-        // If it cannot be written the next send meets it again.
-        let _ = replica.take_in(&cell, size, |state, _| ((), state.mint_above(number))).await;
-    }
 }
 
 /// For each message of a topic, the subscriptions that get it.
@@ -463,13 +344,6 @@ async fn readers_of(routes: &Routes, messages: &[&Outgoing]) -> Vec<Vec<Subscrip
         readers.retain(|reader| message.only_for.is_none_or(|only| only == *reader));
     }
     matched
-}
-
-/// Ends the wait for all copies, but not before the outcome is `certain`: the majority has until the
-/// deadline, as in any send.
-async fn give_up_on_copies(certain: &Notify) {
-    tokio::time::sleep(ALL_COPIES_TIME).await;
-    certain.notified().await;
 }
 
 #[cfg(test)]

@@ -6,6 +6,10 @@ use crate::protocol::op::{QuorumOutcome, ReplicaRefusal, StoreVote};
 use crate::protocol::quorum::Tally;
 use crate::protocol::stream::MessageId;
 
+/// Called while a round goes on, with the messages that are stored by now, by their positions.
+pub(in crate::replication) type EarlyAnswers<'a> =
+    dyn FnMut(&dyn Fn(usize) -> Option<Stored>) + Send + 'a;
+
 /// One message while replicas are asked.
 pub(super) struct Sent {
     pub(super) id: MessageId,
@@ -65,7 +69,14 @@ impl Sent {
         is_done || (is_settled && !is_open)
     }
 
-    pub(super) fn outcome(self) -> Stored {
+    /// The outcome, if the message is new and on a majority: no further answer or round takes that back [R30].
+    /// Only the first round knows whether it is new [G8].
+    pub(super) fn stored_anew(&self) -> Option<Stored> {
+        let is_new = |stored: &Stored| matches!(stored, Stored::Done { is_duplicate: false, .. });
+        (self.is_first_round && self.tally.reached()).then(|| self.outcome()).filter(is_new)
+    }
+
+    pub(super) fn outcome(&self) -> Stored {
         if self.clash.reached() {
             return Stored::NotStored(ReplicaRefusal::OtherContent);
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use futures_util::future::{Either, join_all, select};
+use std::collections::BTreeSet;
 use tertulia::base::ids::RequesterId;
 use tertulia::protocol::op::{ReplicaRefusal, SettleItem};
 
@@ -43,4 +44,60 @@ async fn g19_an_acknowledgement_does_not_wait_for_a_lost_one_in_its_batch() {
     };
     three.let_go(2);
     assert_eq!((good, lost.await), (vec![Settled::Done; 9], Settled::Lost));
+}
+
+/// A replica knows another content under one key, so that send needs the word of the third, which is silent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_a_send_does_not_wait_for_a_disputed_one_in_its_batch() {
+    let three = Three::start().await;
+    let key = |user: u8| Dot::keyed(Generation([1; 16]), UserId([user; 16]), SendKey::Dedup("key"));
+    let send = |user: u8| {
+        three.send_by(user, Outgoing { named: Some(key(user)), ..Outgoing::plain(content("new")) })
+    };
+    three.store_only_at(1, key(9)).await;
+    three.hold(2);
+    let good = Box::pin(join_all((0..9).map(send)));
+    let Either::Left((good, disputed)) = select(good, Box::pin(send(9))).await else {
+        panic!("the others have waited for the disputed one");
+    };
+    three.let_go(2);
+    let all = [good, vec![disputed.await]].concat();
+    assert!(all.iter().all(|stored| matches!(stored, Stored::Done { .. })), "{all:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g3_receives_that_come_at_once_share_a_decision_and_no_message() {
+    for node in 0..3 {
+        let three = Three::start().await;
+        for _ in 0..25 {
+            three.send("one", true).await;
+        }
+        // Those that want another duration must not get this one.
+        let receive = |n: u64| three.receive_at(node, 1, LEASE_MS + n % 2);
+        let got: Vec<_> =
+            join_all((0..30).map(receive)).await.into_iter().map(Result::unwrap).collect();
+        for (n, got) in (0..).zip(&got) {
+            assert!(
+                got.len() <= 1 && got.iter().all(|it| it.lease.duration_ms == LEASE_MS + n % 2)
+            );
+        }
+        let leases = || got.iter().flatten().map(|it| it.lease);
+        assert_eq!(
+            (leases().count(), leases().map(|it| it.place).collect::<BTreeSet<_>>().len()),
+            (25, 25)
+        );
+        let decisions: BTreeSet<_> = leases().map(|it| it.requester).collect();
+        assert!(decisions.len() <= 10, "{}", decisions.len());
+    }
+}
+
+/// A batch gets at most the bytes of one receive: those that it leaves out look again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r26_a_receive_that_its_batch_has_no_message_for_is_not_told_that_the_queue_is_empty() {
+    let three = Three::start().await;
+    for _ in 0..14 {
+        three.send(&"x".repeat(900_000), true).await;
+    }
+    let got = join_all((0..14).map(|_| three.receive(1, LEASE_MS))).await;
+    assert_eq!(got.into_iter().map(|it| it.unwrap().len()).collect::<Vec<_>>(), [1; 14]);
 }

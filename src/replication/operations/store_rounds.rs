@@ -1,0 +1,150 @@
+//! Asks the replicas to store messages, in one round or, when the layout changes, in several.
+
+use super::Operations;
+use super::send::Stored;
+use super::store_votes::{EarlyAnswers, Sent};
+use crate::base::rules::{Rule, rule_on};
+use crate::message::envelope::Envelope;
+use crate::protocol::op::{Answer, ReplicaRefusal, Reply, Request, StoreOp, StoreVote};
+use crate::protocol::quorum::Tally;
+use crate::protocol::stream::MessageId;
+use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::quorum::peers::CallError;
+use crate::replication::replica::StoreFailed;
+use crate::replication::replica::rows::ROW_BYTES;
+use crate::store::WriteClass;
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// How long `durability=all` waits for the copies beyond the majority.
+const ALL_COPIES_TIME: Duration = Duration::from_secs(5);
+
+impl Operations {
+    /// Has replicas store messages and counts their votes. When the layout changes meanwhile all replicas are
+    /// asked anew: votes of two views are never added up [R3].
+    pub(in crate::replication) async fn count_stores(
+        &self,
+        stream: &StreamRef,
+        request: Arc<Request>,
+        own: Vec<StoreVote>,
+        local: impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static,
+        (all_copies, early): (bool, &mut EarlyAnswers<'_>),
+    ) -> Vec<Stored> {
+        let Request::Store(op) = &*request else { return Vec::new() };
+        let asked = request.clone();
+        let (mut stored, mut has_moved) = self
+            .count_once(stream, asked, (own.clone(), true), local, (all_copies, &mut *early))
+            .await;
+        let mut stream = Cow::Borrowed(stream);
+        while has_moved && !stream.deadline.left().is_zero() {
+            let Some(later) = self.coordinator.later_view(&stream).await else { break };
+            stream = Cow::Owned(later);
+            let op = StoreOp { header: stream.header(), ..op.clone() };
+            let request = Arc::new(Request::Store(op));
+            let local = self.coordinator.own_vote(request.clone());
+            let again = self.count_once(
+                &stream,
+                request,
+                (own.clone(), false),
+                local,
+                (all_copies, &mut *early),
+            );
+            let (next, moves_on) = again.await;
+            has_moved = moves_on;
+            stored =
+                stored.into_iter().zip(next).map(|(first, next)| first.followed_by(next)).collect();
+        }
+        stored
+    }
+
+    /// One round at the replicas, and whether to repeat it because one of them is in another view.
+    async fn count_once(
+        &self,
+        stream: &StreamRef,
+        request: Arc<Request>,
+        (own, is_first_round): (Vec<StoreVote>, bool),
+        local: impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static,
+        (all_copies, early): (bool, &mut EarlyAnswers<'_>),
+    ) -> (Vec<Stored>, bool) {
+        let Request::Store(op) = &*request else { return (Vec::new(), false) };
+        let mut has_moved = false;
+        let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| Sent {
+            id: MessageId::of((envelope.header.hlc, envelope.header.dot)),
+            matched: envelope.header.matched.len(),
+            is_duplicate: vote == StoreVote::Known,
+            is_here: vote != StoreVote::OtherContent,
+            is_first_round,
+            tally: Tally::new(stream.view.clone()),
+            clash: Tally::new(stream.view.clone()),
+            earlier: Tally::new(stream.view.clone()),
+            refusal: ReplicaRefusal::OtherContent,
+        };
+        let mut sent: Vec<Sent> = op.envelopes.iter().zip(own).map(new).collect();
+        // A replica that knows numbers never drawn here would take the next messages for known ones [R14].
+        let mut beyond = 0;
+        let is_beyond = |number| {
+            rule_on(Rule::NumbersComeFromTheirNode)
+                && number > self.replica.minted(stream.generation)
+        };
+        let certain = Notify::new();
+        let counting =
+            self.coordinator.ask(stream, request.clone(), None, local, |node, answer| {
+                for (i, sent) in sent.iter_mut().enumerate() {
+                    match &answer {
+                        Ok(Answer::Stored(votes)) => match votes.get(i) {
+                            Some(StoreVote::KnownUpTo(number)) if is_beyond(*number) => {
+                                beyond = beyond.max(*number);
+                                sent.lost(node);
+                            }
+                            vote => sent.count(node, vote),
+                        },
+                        Ok(Answer::Refused(why)) => {
+                            has_moved |= *why == ReplicaRefusal::ViewChanged;
+                            sent.refuse(node, *why);
+                        }
+                        Err(CallError::NotAsked) => {
+                            sent.refuse(node, ReplicaRefusal::Overloaded);
+                        }
+                        Ok(_) | Err(CallError::Lost) => sent.lost(node),
+                    }
+                }
+                let is_certain = sent.iter().all(Sent::is_certain);
+                if !is_certain {
+                    early(&|at| sent[at].stored_anew());
+                } else if all_copies {
+                    certain.notify_one();
+                }
+                is_certain && (!all_copies || sent.iter().all(|sent| sent.tally.complete()))
+            });
+        tokio::select! {
+            biased;
+            () = counting => {}
+            () = give_up_on_copies(&certain), if all_copies => {}
+        }
+        if beyond > 0 {
+            self.mint_above(stream, beyond).await;
+        }
+        let stored: Vec<Stored> = sent.iter().map(Sent::outcome).collect();
+        let is_done = stored.iter().all(|stored| matches!(stored, Stored::Done { .. }));
+        (stored, has_moved && !is_done)
+    }
+
+    async fn mint_above(&self, stream: &StreamRef, number: u64) {
+        tracing::error!(stream = %stream.generation, number, "others know messages never sent here");
+        metrics::counter!("tertulia_numbers_not_drawn_total").increment(1);
+        let replica = &self.replica;
+        let Ok(cell) = replica.cell(stream.generation).await else { return };
+        let size = (WriteClass::Reserve, ROW_BYTES);
+        // If it cannot be written the next send meets it again.
+        let _ = replica.take_in(&cell, size, |state, _| ((), state.mint_above(number))).await;
+    }
+}
+
+/// Ends the wait for all copies, but not before the outcome is `certain`: the majority has until the
+/// deadline, as in any send.
+async fn give_up_on_copies(certain: &Notify) {
+    tokio::time::sleep(ALL_COPIES_TIME).await;
+    certain.notified().await;
+}
