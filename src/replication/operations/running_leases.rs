@@ -1,15 +1,21 @@
 //! Finds the lease that runs on a message, for a manager who ends it without its receipt [R57].
 
 use super::Operations;
-use crate::base::ids::SubscriptionId;
+use crate::base::ids::{NodeId, SubscriptionId};
+use crate::base::limits::COUNT_TIME;
 use crate::base::rules::{Rule, rule_on};
 use crate::crdt::dot::Dot;
+use crate::layout::view::View;
 use crate::protocol::lease::Attempt;
 use crate::protocol::op::{Answer, OpHeader, ReplicaRefusal, Request};
+use crate::protocol::quorum::reached;
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::replica::Replica;
 use crate::store::Ticket;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::Notify;
 
 impl Replica {
     /// Answers with the consumer's lease that runs on a message here, if there is one.
@@ -30,8 +36,8 @@ impl Replica {
 }
 
 impl Operations {
-    /// The leases that run on a message at some replica of a majority, the latest first. The lease of its consumer is
-    /// among them, if it has one; others were granted by a minority, or have ended unknown to a replica.
+    /// The leases that a majority of the replicas may have on a message, the latest first. There is more than one only
+    /// if a replica does not answer. A lease that only a minority has is left out: it reached no consumer, or has ended.
     ///
     /// # Errors
     /// When no majority answers: why a replica refused, if one did.
@@ -42,24 +48,73 @@ impl Operations {
         dot: Dot,
     ) -> Result<Vec<Attempt>, Option<ReplicaRefusal>> {
         let stream = &*self.coordinator.renewed(stream);
-        let mut running = Vec::new();
-        let mut take = |answer| match answer {
-            Answer::Held(attempts) => {
-                running.extend(attempts);
-                true
-            }
-            _ => false,
-        };
         if !rule_on(Rule::EndedLeasesAreFoundByMajority) {
-            take(self.replica.lease_on(&stream.header(), reader, dot).await?.1);
-            return Ok(running);
+            let (_, own) = self.replica.lease_on(&stream.header(), reader, dot).await?;
+            return Ok(if let Answer::Held(own) = own { own } else { Vec::new() });
         }
-        let request = Request::LeaseOn(stream.header(), reader, dot);
-        let (tally, refusal) = self.coordinator.poll(stream, request, take).await;
-        running.sort_by_key(|it| {
+        let (view, request) =
+            (&stream.view, Arc::new(Request::LeaseOn(stream.header(), reader, dot)));
+        let (mut reports, mut refusal, majority) = (LeaseReports::default(), None, Notify::new());
+        let local = self.coordinator.own_vote(request.clone());
+        let asking = self.coordinator.ask(stream, request, None, local, |node, answer| {
+            match answer {
+                Ok(Answer::Held(running)) => drop(reports.0.insert(node, running.first().copied())),
+                Ok(Answer::Refused(why)) => refusal = Some(why),
+                _ => {}
+            }
+            if !reports.is_majority(view, |_| true) {
+                return false;
+            }
+            majority.notify_one();
+            reports
+                .possible(view)
+                .iter()
+                .all(|lease| reports.is_majority(view, |it| is_same(it, lease)))
+        });
+        // A silent replica must not keep a manager from ending a lease.
+        let patience = async {
+            majority.notified().await;
+            tokio::time::sleep(COUNT_TIME).await;
+        };
+        tokio::select! {
+            biased;
+            () = asking => {}
+            () = patience => {}
+        }
+        if reports.is_majority(view, |_| true) { Ok(reports.possible(view)) } else { Err(refusal) }
+    }
+}
+
+/// The lease that runs on a message at each replica that has answered.
+#[derive(Default)]
+struct LeaseReports(BTreeMap<NodeId, Option<Attempt>>);
+
+fn is_same(report: &Option<Attempt>, lease: &Attempt) -> bool {
+    report.is_some_and(|it| (it.counter, it.requester) == (lease.counter, lease.requester))
+}
+
+impl LeaseReports {
+    /// Whether a majority has answered with a report that counts.
+    fn is_majority(&self, view: &View, counts: impl Fn(&Option<Attempt>) -> bool) -> bool {
+        reached(
+            view,
+            &self.0.iter().filter(|(_, report)| counts(report)).map(|(node, _)| *node).collect(),
+        )
+    }
+
+    /// The reported leases that have a majority if the silent replicas have them too, the latest first.
+    fn possible(&self, view: &View) -> Vec<Attempt> {
+        let is_possible = |lease: &Attempt| {
+            let may_have =
+                |node: &NodeId| self.0.get(node).is_none_or(|report| is_same(report, lease));
+            reached(view, &view.replicas().into_iter().filter(may_have).collect())
+        };
+        let mut leases: Vec<Attempt> =
+            self.0.values().flatten().copied().filter(is_possible).collect();
+        leases.sort_by_key(|it| {
             Reverse((it.counter, it.requester, it.receive_count, it.failure_count))
         });
-        running.dedup_by_key(|it| (it.counter, it.requester));
-        if tally.reached() { Ok(running) } else { Err(refusal) }
+        leases.dedup_by_key(|it| (it.counter, it.requester));
+        leases
     }
 }

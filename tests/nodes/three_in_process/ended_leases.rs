@@ -34,3 +34,17 @@ fn r57_a_lease_is_ended_through_a_node_that_has_missed_it() {
     assert!(is_ended());
     assert!(!without(Rule::EndedLeasesAreFoundByMajority, is_ended));
 }
+
+/// Ending it would count a failure for a message that no consumer has seen [R28].
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r57_a_lease_of_one_replica_is_none_unless_a_silent_one_may_have_it_too() {
+    let three = Three::start().await;
+    let Stored::Done { id: MessageId::At(place), .. } = three.send("one", true).await else {
+        panic!()
+    };
+    three.lease_only_at(2, place, LEASE_MS).await;
+    assert_eq!(three.running_leases_at(2, place.1).await, []);
+    three.hold_between(2, 0);
+    assert_eq!(three.running_leases_at(2, place.1).await.len(), 1);
+    three.let_go_between(2, 0);
+}
