@@ -163,7 +163,7 @@ def a_disk_that_fills_is_told_before_and_stops_only_sends(binary, folder):
             for _ in range(150):
                 fill(disk)
                 node.must(204, "DELETE", f"/v1/queues/q/leases/{node.receive()[0]['receipt']}")
-        same(list(node.must(200, "DELETE", "/v1/queues/q/messages").values()), [2701])
+        same(node.must(200, "DELETE", "/v1/queues/q/messages")["purged_count"], 2701)
         node.must(200, "PATCH", "/v1/queues/q", {"retention_seconds": 60})
         node.must(200, "DELETE", "/v1/topics/t/subscriptions/s/messages")
         for path in ("topics/t/subscriptions/s", "topics/t", "queues/other"):
@@ -234,6 +234,7 @@ def queues_are_in_the_metrics_of_those_who_may_see_them_and_bounded(binary, fold
     node.send(2, delay_seconds=600)
     held = node.receive(max_messages=4, lease_seconds=600)
     node.must(204, "POST", f"/v1/queues/q/leases/{held[0]['receipt']}/releases", {"outcome": "poison"})
+    same(node.metrics()["tertulia_messages_dead_total"], 1)
     for n in range(205):
         node.must(201, "PUT", f"/v1/queues/small-{n}", {})
         node.send(1, queue=f"small-{n}")

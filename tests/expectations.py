@@ -471,8 +471,8 @@ def login_works_after_a_start_with_a_new_folder(node, _):
 def ack_without_a_receipt_means_what_this_terminal_was_shown_last(node, queue):
     queue.send("first", "second", "third")
     near, far = pty.openpty()
-    seen = lambda verb, rest="", **more: shell(node, f"tertulia {verb} {queue.name} {rest}", stdout=far, **more).returncode
-    same([seen("receive"), seen("ack", start_new_session=True), seen("ack")], [0, 2, 0])
+    seen = lambda verb, rest="", **more: shell(node, f"tertulia {verb} {queue.name} {rest}", stdin=far, stdout=far, **more).returncode
+    same([seen("receive"), seen("ack", start_new_session=True), seen("ack", "</dev/null"), seen("ack")], [0, 2, 2, 0])
     same([seen("receive"), seen("receive", "| cat"), seen("ack")], [0, 0, 2])
     left = queue.browse()
     same([(it["body"], it["state"]) for it in left], [("second", "leased"), ("third", "leased")])

@@ -285,6 +285,9 @@ pub const SPARSE_SEGMENTS_MAX: usize = 4;
 /// Bytes of free disk below which sends are refused with 503 `overloaded`; settles and deletes go
 /// on. Setting `store.reserve_bytes`. Metric `tertulia_store_free_bytes`.
 pub const DISK_RESERVE_BYTES: u64 = 256 << 20;
+/// Bytes of the reserve that are held in a file, and half of it at most: room for the largest checkpoint. Metric
+/// `tertulia_store_ballast_bytes`.
+pub const BALLAST_BYTES_MAX: u64 = 128 << 20;
 /// With less room than so many reserves a node reports its disk as nearly full. Metric `tertulia_store_low`.
 pub const DISK_LOW_RESERVES: u64 = 4;
 /// Bytes of log lines that wait to be written; further lines are dropped. Metric
@@ -292,7 +295,7 @@ pub const DISK_LOW_RESERVES: u64 = 4;
 pub const LOG_WAITING_BYTES_MAX: usize = 1 << 20;
 /// Time within which a refusal or a warning is logged once; its repeats are counted.
 pub const LOG_REPEAT_TIME: Duration = Duration::from_secs(60);
-/// Different refusals or warnings of one kind that are logged within that time; the others are counted together.
+/// Different refusals or warnings of one kind that are logged within that time; the others are counted by address.
 pub const LOG_VARIANTS_MAX: usize = 256;
 /// Queues and subscriptions that one answer of `/metrics` names: those with the most messages. Metric
 /// `tertulia_queues_left_out`.
@@ -392,7 +395,7 @@ pub const COMPARE_SLOTS_PERIOD: Duration = Duration::from_secs(5);
 pub const SLOT_STREAMS_MAX: usize = 65_536;
 /// Messages that a peer is sent in one answer.
 pub const PULL_MESSAGES_MAX: usize = 512;
-/// Messages of several sends or settlements that are decided together. Metric `tertulia_gathered_requests_total`.
+/// Messages of several sends, receives or settlements that are decided together. Metric `tertulia_gathered_requests_total`.
 pub const GATHERED_MESSAGES_MAX: usize = 256;
 /// Time for which a batch of them that is not decided yet keeps the next one waiting.
 pub const GATHERING_TIME: Duration = Duration::from_millis(50);

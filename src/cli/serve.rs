@@ -165,18 +165,21 @@ fn parts(settings: &Settings) -> Result<Parts, Ends> {
     }));
     parts.spawn.task(Box::pin(systemd::report(parts.readiness.subscribe())));
     parts.admin_password = admin_password(settings)?;
+    // Before the store is opened, which may take long.
+    folder::publish(&data_dir.join(folder::PID), &std::process::id().to_string(), 0o644)
+        .map_err(|error| Ends::with(FOLDER, error))?;
     Ok(parts)
 }
 
 /// The password of the configured administrator. Only the first start needs its file.
 fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, Ends> {
     let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
-    let file = admin.password_file.display();
+    // Not the store: a member that has lost or set aside its store gets the administrator from the others.
+    let (file, has_run) =
+        (admin.password_file.display(), settings.data_dir.join(folder::PID).exists());
     match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
         Ok(text) => Ok(Some(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))),
-        Err(error)
-            if error.kind() == ErrorKind::NotFound && folder::has_data(&settings.data_dir) =>
-        {
+        Err(error) if error.kind() == ErrorKind::NotFound && has_run => {
             tracing::info!(%file, "auth.admin_password_file is gone: no administrator is made");
             Ok(None)
         }
@@ -207,8 +210,7 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
         if lacks_admin {
             write(folder::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
         }
-        write(folder::CA, &ca, 0o644)?;
-        write(folder::PID, &std::process::id().to_string(), 0o644)
+        write(folder::CA, &ca, 0o644)
     }));
     let started = start(parts, &settings, &left_alone, (&mut terminate, &mut interrupt)).await?;
     let node = match started {

@@ -320,6 +320,8 @@ pub(super) fn class_of(current: Option<&Record>, next: &Record) -> WriteClass {
         Value::Layout(_) => true,
         // Users have to log in to empty queues, and may have to change their password first.
         Value::Session(_) => true,
+        // A start writes it.
+        Value::FirstAdmin(_) => true,
         Value::User(user) => user.disabled || current.is_some(),
         Value::Queue(queue) => queue.ending != Ending::No,
         _ => false,

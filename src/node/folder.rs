@@ -145,9 +145,8 @@ pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), FolderError> {
     }
 }
 
-/// Whether a node has run in the folder before.
-#[must_use]
-pub fn has_data(folder: &Path) -> bool {
+/// Whether the folder has a store that is not empty.
+fn has_data(folder: &Path) -> bool {
     let has_bytes =
         |name| folder.join(STORE).join(name).metadata().is_ok_and(|file| file.len() > 0);
     FileDisk::FILES.into_iter().any(has_bytes)

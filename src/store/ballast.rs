@@ -1,8 +1,9 @@
-//! Half of the disk's reserve is held in a file, because other programs do not respect a reserve [R9].
+//! A part of the disk's reserve is held in a file, because other programs do not respect a reserve [R9].
 //!
 //! A write that finds the disk full takes the room that it needs from that file, and no more: a program that fills
 //! the disk would take the rest. Room that comes free goes back into the file.
 
+use crate::base::limits::BALLAST_BYTES_MAX;
 use crate::base::seams::{BallastFile, BlockFile, Disk};
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +27,7 @@ impl Ballast {
     pub(super) fn new(disk: &dyn Disk, reserve_bytes: u64) -> Self {
         let (file, beside) = (disk.ballast(), disk.journal());
         let held_bytes = AtomicU64::new(file.bytes().unwrap_or(0));
-        let wanted_bytes = reserve_bytes / 2 / BLOCK_BYTES * BLOCK_BYTES;
+        let wanted_bytes = (reserve_bytes / 2).min(BALLAST_BYTES_MAX) / BLOCK_BYTES * BLOCK_BYTES;
         Self { file: Mutex::new(file), beside, wanted_bytes, held_bytes }
     }
 

@@ -72,7 +72,10 @@ pub fn init_log(lines: Lines, directives: &str) -> Result<(), LogError> {
     QUEUE.backlog().has_writer = true;
     std::panic::set_hook(Box::new(|panic| {
         QUEUE.push(format!("{panic}\n{}\n", std::backtrace::Backtrace::capture()).as_bytes());
-        QUEUE.flush_within(FLUSH_TIME);
+        // The process ends with that thread. Other panics are caught, and their threads have work to do.
+        if std::thread::current().name() == Some("main") {
+            QUEUE.flush_within(FLUSH_TIME);
+        }
     }));
     Ok(())
 }

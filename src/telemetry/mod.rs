@@ -53,6 +53,11 @@ pub fn install() -> Result<Metrics, MetricsError> {
     }
     let metrics = Metrics { handle: builder()?.install_recorder()? };
     METRICS.iter().for_each(describe);
+    // Prometheus sees no rise in a counter whose first value is 1.
+    let counters =
+        METRICS.iter().filter(|it| it.kind == MetricKind::Counter && it.labels.is_empty());
+    counters.for_each(|it| metrics::counter!(it.name).increment(0));
+    metrics::gauge!("tertulia_holes").set(0.0);
     metrics::gauge!("tertulia_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     *installed = Some(metrics.clone());
     Ok(metrics)

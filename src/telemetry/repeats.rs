@@ -15,8 +15,11 @@ use tracing_subscriber::layer::{Context, Layer};
 /// Bytes of a line by which it is told from others.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// The lines that were logged within the last minute: by the place in the code that logs them, and by their texts.
-pub(super) struct Repeats(Mutex<BTreeMap<&'static str, BTreeMap<String, Repeat>>>);
+/// The lines that were logged within the last minute: by their kinds, and by their texts.
+pub(super) struct Repeats(Mutex<BTreeMap<LineKind, BTreeMap<String, Repeat>>>);
+
+/// The place in the code that logs a line, and the line's status or outcome. Neither is a client's text.
+type LineKind = (&'static str, String);
 
 struct Repeat {
     kind: &'static Metadata<'static>,
@@ -32,14 +35,19 @@ impl Repeats {
     }
 
     /// Whether a line is to be logged; if not, it is counted.
-    fn is_news(&self, kind: &'static Metadata<'static>, mut text: String) -> bool {
+    fn is_news(&self, kind: &'static Metadata<'static>, line: LineText) -> bool {
+        let LineText { mut text, refusal, address } = line;
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let variants = all.entry(kind.name()).or_default();
+        let variants = all.entry((kind.name(), refusal.clone())).or_default();
         let is_known = variants.contains_key(&text);
         let is_news = !is_known && variants.len() < LOG_VARIANTS_MAX;
         if !is_known && !is_news {
-            text = format!("(various lines of {})", kind.target());
+            // A client that makes up a name for each try must not hide where the tries come from.
+            text = format!("(various lines of {}) {refusal} {address}", kind.target());
+            if !variants.contains_key(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
+                text = format!("(various lines of {}) {refusal}", kind.target());
+            }
         }
         let first = || Repeat { kind, since: Instant::now(), count: 0 };
         variants.entry(text).or_insert_with(first).count += u64::from(!is_news);
@@ -85,8 +93,8 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         }
         let mut line = LineText::default();
         event.record(&mut line);
-        let is_routine = *kind.level() == Level::INFO && !line.is_refusal;
-        is_routine || self.0.is_news(kind, line.text)
+        let is_routine = *kind.level() == Level::INFO && line.refusal.is_empty();
+        is_routine || self.0.is_news(kind, line)
     }
 }
 
@@ -94,22 +102,31 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
 #[derive(Default)]
 struct LineText {
     text: String,
-    /// It is a request with an error's status, or an act of the audit log that was not done.
-    is_refusal: bool,
+    /// The status of a request that has failed, or the outcome of an act in the audit log that was not done.
+    refusal: String,
+    /// The field with the client's address.
+    address: String,
 }
 
 impl Visit for LineText {
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.is_refusal |= field.name() == "status" && value >= 400;
+        if field.name() == "status" && value >= 400 {
+            self.refusal = format!("status={value}");
+        }
         self.record_debug(field, &value);
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.is_refusal |= field.name() == "outcome" && value != "ok";
+        if field.name() == "outcome" && value != "ok" {
+            self.refusal = format!("outcome={value}");
+        }
         self.record_debug(field, &format_args!("{value}"));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        if field.name() == "address" {
+            self.address = format!("address={value:?}");
+        }
         let gap = if self.text.is_empty() { "" } else { " " };
         let _ = match field.name() {
             "request_id" | "duration_us" => Ok(()),
@@ -168,13 +185,13 @@ mod tests {
     #[test]
     fn lines_that_differ_each_time_are_bounded_and_hide_no_other_kind() {
         let lines = logged(|repeats| {
-            (0..1_000).for_each(
-                |name| tracing::info!(target: "audit", name, outcome = "bad_credentials"),
-            );
-            tracing::warn!("another kind");
+            let refuse = |name: u64, outcome: &str| tracing::info!(target: "audit", name, outcome, address = 7);
+            (0..1_000).for_each(|name| refuse(name, "bad_credentials"));
+            refuse(0, "unknown");
             repeats.report(Duration::ZERO);
         });
         assert_eq!(lines.len(), LOG_VARIANTS_MAX + 2);
-        assert!(lines[LOG_VARIANTS_MAX + 1].contains("repeats=744"), "{:?}", lines.last());
+        let count = &lines[LOG_VARIANTS_MAX + 1];
+        assert!(count.contains("repeats=744") && count.contains("address=7"), "{count}");
     }
 }

@@ -153,7 +153,7 @@ async fn what_cannot_be_asked_is_refused_before_anything_is_done() {
     for flags in [
         ["--producers", "5", "--in-flight", "4"],
         ["--batch", "100", "--size", "1000000"],
-        ["--endpoint", "http://127.0.0.1:1", "--seconds", "1"],
+        ["--endpoint", "http://broker.example:1", "--seconds", "1"],
         ["--size", "10", "--seconds", "1"],
         ["--queue", "no/name", "--seconds", "1"],
     ] {

@@ -98,3 +98,11 @@ async fn r9_a_disk_that_others_keep_full_lets_the_store_start_remove_and_compact
     );
     assert!(refused > 0 && left > RESERVE_BYTES / 4);
 }
+
+#[test]
+fn a_huge_reserve_does_not_fill_the_disk() {
+    let disk = FaultDisk::new();
+    Store::open(Arc::new(disk.clone()), &StoreSettings { reserve_bytes: 1 << 40, ..SMALL_STORE })
+        .unwrap();
+    assert_eq!(disk.ballast().bytes().unwrap(), 128 << 20);
+}

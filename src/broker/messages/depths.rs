@@ -89,8 +89,9 @@ impl Messaging {
             let replicas_behind = stream.view.replicas().into_iter().filter(lacks).count() as u64;
             let is_dispatched_here = self.coordinator.dispatches(&stream);
             for (id, (key, record)) in self.readers_of(cell.generation) {
-                let (counts, sent_ms) =
-                    cell.decide(|state| (state.counts(id), state.oldest_sent_ms(id)));
+                let (counts, sent_ms) = cell.decide(|state| {
+                    (state.counts(id), state.oldest_sent_ms(id, is_dispatched_here))
+                });
                 all.push(Depth {
                     name: name_of(&key),
                     messages: [

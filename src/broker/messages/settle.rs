@@ -10,6 +10,7 @@ use crate::message::envelope::Reason;
 use crate::protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use crate::protocol::record::Right;
 use crate::replication::operations::settle::Settled;
+use crate::replication::replica::settings;
 
 /// What to do with one receipt.
 #[derive(Clone, Debug)]
@@ -210,9 +211,21 @@ impl Messaging {
                     fence: i64::try_from(receipt.counter).unwrap_or(i64::MAX),
                 })
             }
-            Action::Ack | Action::Release { .. } => None,
+            Action::Release { outcome, .. } => {
+                metrics::counter!("tertulia_messages_dead_total")
+                    .increment(self.is_fatal(receipt, outcome).into());
+                None
+            }
+            Action::Ack => None,
         };
         Verdict::Done { lease }
+    }
+
+    /// Whether a release makes its message a dead letter, for the metrics.
+    fn is_fatal(&self, receipt: &Receipt, outcome: ReleaseOutcome) -> bool {
+        let rules = || settings::reader(&self.catalog, receipt.generation, receipt.reader);
+        outcome == ReleaseOutcome::Poison
+            || (outcome == ReleaseOutcome::Failed && rules().is_too_many(receipt.failure_count + 1))
     }
 }
 

@@ -49,8 +49,10 @@ impl LastReceived {
         let _ = folder::replace(path, &serde_json::to_vec(&shown).unwrap_or_default(), 0o600);
     }
 
-    /// The receipts that this terminal was shown last, if they are of that source.
+    /// The receipts that this terminal was shown last, if they are of that source and a person asks: `xargs` with no
+    /// input also names no receipt.
     pub(super) fn receipts(&self, source: &Source) -> Option<Vec<String>> {
+        std::io::stdin().is_terminal().then_some(())?;
         let shown: ShownReceipts =
             serde_json::from_slice(&std::fs::read(self.0.as_ref()?).ok()?).ok()?;
         (shown.session == session() && shown.source == source.to_string()).then_some(shown.receipts)

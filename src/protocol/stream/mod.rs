@@ -251,14 +251,18 @@ impl Stream {
 
     /// When the oldest message of a reader was sent that is ready or leased, wall time in ms. Of the leases only the
     /// thousand are looked at that end first.
+    ///
+    /// Only a dispatcher reads on when the head in memory is used up, so only its last read tells the age of the
+    /// messages on the disk. Other replicas leave those out.
     #[must_use]
-    pub fn oldest_sent_ms(&self, id: SubscriptionId) -> Option<u64> {
+    pub fn oldest_sent_ms(&self, id: SubscriptionId, is_dispatcher: bool) -> Option<u64> {
         let reader = self.readers.get(&id)?;
         let leased =
             reader.leases.iter().take(1_000).filter_map(|(_, dot)| reader.attempts.get(dot));
         let leased =
             leased.filter(|live| live.attempt.death.is_none()).map(|live| live.attempt.place);
-        let ready = reader.window.oldest().filter(|_| reader.counts().ready > 0);
+        let unread = reader.window.unread_after().filter(|_| is_dispatcher);
+        let ready = reader.window.oldest().or(unread).filter(|_| reader.counts().ready > 0);
         leased.chain(ready).map(|(hlc, _)| hlc.wall_ms).min()
     }
 

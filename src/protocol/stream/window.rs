@@ -40,10 +40,10 @@ impl Window {
         self.ready.keys().chain(self.turns.keys()).copied()
     }
 
-    /// The earliest place of those that wait in memory; if none does, the place before those on the disk.
+    /// The earliest place of those that wait in memory.
     pub(super) fn oldest(&self) -> Option<Place> {
         let firsts = self.ready.keys().next().into_iter().chain(self.turns.keys().next());
-        firsts.min().copied().or(self.scanned)
+        firsts.min().copied()
     }
 
     fn last(&self) -> Option<Place> {

@@ -122,11 +122,8 @@ pub(in crate::replication) fn replicas(catalog: &Catalog, generation: Generation
 }
 
 /// The rules that a reader's record sets.
-pub(in crate::replication) fn reader(
-    catalog: &Catalog,
-    generation: Generation,
-    id: SubscriptionId,
-) -> Rules {
+#[must_use]
+pub fn reader(catalog: &Catalog, generation: Generation, id: SubscriptionId) -> Rules {
     let Some((_, stream)) = catalog.stream_by_generation(generation) else { return NONE };
     match &stream.value {
         Value::Queue(queue) => of_queue(&queue.config),
