@@ -304,7 +304,7 @@ pub const METRICS_QUEUES_MAX: usize = 200;
 /// from it first. Setting `shutdown.notice_seconds`.
 pub const NOTICE_TIME: Duration = Duration::from_secs(2);
 /// Bytes of the page cache. Setting `store.cache_bytes`.
-pub const CACHE_BYTES: usize = 64 << 20;
+pub const CACHE_BYTES: usize = 32 << 20;
 /// Queues and topics whose state is kept in memory while they are not in use; those in use may be more.
 /// Metric `tertulia_streams_loaded`.
 pub const STREAMS_LOADED_MAX: usize = 10_000;
@@ -312,7 +312,7 @@ pub const STREAMS_LOADED_MAX: usize = 10_000;
 pub const WINDOW_MESSAGES_MAX: usize = 4_096;
 /// Bytes of sealed payloads kept in memory until delivered, all queues together. Metric
 /// `tertulia_payload_cache_bytes`.
-pub const PAYLOAD_CACHE_BYTES_MAX: usize = 64 << 20;
+pub const PAYLOAD_CACHE_BYTES_MAX: usize = 32 << 20;
 /// How often the service clock is persisted when nothing else is written.
 pub const SERVICE_CLOCK_PERIOD: Duration = Duration::from_secs(10);
 /// How far ahead of this node's clock a stamp may be and still be merged, in ms [R44].

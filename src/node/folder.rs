@@ -109,14 +109,24 @@ fn is_store(path: &Path) -> bool {
 /// # Errors
 /// [`FolderError`].
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FolderError> {
+    swap_in(path, bytes, mode, File::sync_all)
+}
+
+/// Writes a file beside `path` and renames it. `sync` gets the file, and then its directory.
+fn swap_in(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    sync: fn(&File) -> io::Result<()>,
+) -> Result<(), FolderError> {
     let beside = path.with_extension("new");
     let written = (|| {
         let mut file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&beside)?;
         file.write_all(bytes)?;
-        file.sync_all()?;
+        sync(&file)?;
         fs::rename(&beside, path)?;
-        File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+        sync(&File::open(path.parent().unwrap_or(Path::new(".")))?)
     })();
     written.inspect_err(|_| drop(fs::remove_file(&beside))).map_err(io(path))
 }
@@ -130,7 +140,8 @@ pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), FolderError> {
     if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
-    match replace(path, text.as_bytes(), mode) {
+    // Not synced: each start writes the file again, and a slow disk must not delay the listener.
+    match swap_in(path, text.as_bytes(), mode, |_| Ok(())) {
         Err(FolderError::Io { error, .. }) if is_lack_of_room(&error) => {
             let overwritten = OpenOptions::new().write(true).open(path).and_then(|mut file| {
                 file.write_all(text.as_bytes())?;

@@ -10,8 +10,8 @@ use std::num::NonZeroU64;
 use std::ops::{Bound, Range};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
 
 /// A store's folder on a real disk, locked against other processes for as long as its files are in use.
@@ -34,6 +34,9 @@ struct SystemBallast(Option<File>);
 #[derive(Debug)]
 struct SystemFile {
     file: File,
+    /// The store's folder and its parent, until the first sync of either file. A new file's name is as durable as its
+    /// directory. They are not synced at once, because a node listens before it waits for its disk.
+    unsynced_directories: Arc<Mutex<Vec<File>>>,
 }
 
 /// Why a file could not be opened.
@@ -74,22 +77,24 @@ impl FileDisk {
             }
             _ => {}
         }
+        let directories = [path, &path.join("..")].map(File::open).into_iter();
+        let directories = directories.collect::<io::Result<_>>().map_err(failed)?;
+        let directories = Arc::new(Mutex::new(directories));
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let [tables, journal] = Self::FILES.map(|name| {
             let file = options.open(path.join(name)).map_err(failed)?;
             match file.try_lock() {
-                Ok(()) => Ok(Arc::new(SystemFile { file })),
+                Ok(()) => {
+                    Ok(Arc::new(SystemFile { file, unsynced_directories: directories.clone() }))
+                }
                 Err(TryLockError::WouldBlock) => Err(LockedOrIo::Locked { path: path.to_owned() }),
                 Err(TryLockError::Error(source)) => Err(failed(source)),
             }
         });
         let (tables, journal) = (tables?, journal?);
         let ballast = Arc::new(SystemBallast(options.open(path.join(Self::BALLAST)).ok()));
-        let disk = Self { tables, journal, ballast };
-        sync_directory_of(&path.join(Self::FILES[0])).map_err(failed)?;
-        sync_directory_of(path).map_err(failed)?;
-        Ok(disk)
+        Ok(Self { tables, journal, ballast })
     }
 
     /// Bytes that the store in a folder takes of its disk, without the ballast. Its files may be longer: they have holes.
@@ -134,16 +139,6 @@ impl BallastFile for SystemBallast {
     }
 }
 
-/// A new file's name is as durable as its directory; without this a power cut could take the whole
-/// file, synced or not.
-fn sync_directory_of(path: &Path) -> io::Result<()> {
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    File::open(directory)?.sync_all()
-}
-
 impl BlockFile for SystemFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
@@ -167,6 +162,11 @@ impl BlockFile for SystemFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        let mut directories =
+            self.unsynced_directories.lock().unwrap_or_else(PoisonError::into_inner);
+        directories.iter().try_for_each(File::sync_all)?;
+        directories.clear();
+        drop(directories);
         self.file.sync_data()
     }
 

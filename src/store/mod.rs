@@ -223,7 +223,7 @@ pub enum OpenError {
     )]
     Damaged(String),
     /// The disk failed.
-    #[error("the disk failed: {0}")]
+    #[error("the disk failed: {0}; read the kernel's log, and mount the file system anew")]
     Disk(#[from] io::Error),
 }
 

@@ -8,7 +8,7 @@ use crate::base::limits::{
     STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
 };
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use thiserror::Error;
@@ -22,6 +22,8 @@ pub(super) const BATCH_WORST_BYTES: u64 =
 pub(super) const REFRESH_BUSY: Duration = Duration::from_millis(50);
 /// While nothing is written, callers ask no more often than this.
 const REFRESH_IDLE: Duration = Duration::from_secs(1);
+/// A disk that was full and has little room again counts as full for this long, in ms.
+const STAYS_FULL_MS: u64 = 10_000;
 
 /// What a write is for, which decides how far it may go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +70,9 @@ pub(super) struct Space {
     /// Bytes of messages that were removed from the tables since they were opened, and whose space is not in use
     /// again. Their file keeps its length, and new rows go there.
     reusable: AtomicU64,
-    /// The last result of [`Space::is_full`].
-    was_full: AtomicBool,
+    /// Until when little room counts as none, in ms since `made_at`.
+    full_until_ms: AtomicU64,
+    made_at: Instant,
     read_at: Mutex<Instant>,
 }
 
@@ -95,10 +98,11 @@ impl Drop for Admission {
 impl Space {
     pub(super) fn new(ask: FreeBytes, reserve_bytes: u64) -> Self {
         let free = AtomicU64::new(read_free(&ask));
-        let read_at = Mutex::new(Instant::now());
+        let made_at = Instant::now();
+        let read_at = Mutex::new(made_at);
         let (waiting, reusable) = (AtomicUsize::new(0), AtomicU64::new(0));
-        let was_full = AtomicBool::new(false);
-        Self { ask, reserve_bytes, waiting, free, reusable, was_full, read_at }
+        let full_until_ms = AtomicU64::new(0);
+        Self { ask, reserve_bytes, waiting, free, reusable, full_until_ms, made_at, read_at }
     }
 
     pub(super) fn admit(
@@ -135,15 +139,20 @@ impl Space {
         self.reserve_bytes - reusable.min(self.reserve_bytes / 2)
     }
 
-    /// Whether the disk is full up to its reserve. Once it was full, it needs some more room to count as
+    /// Whether the disk is full up to its reserve. Once it was full, it needs more room or some time to count as
     /// free again: other nodes go by this, and should not switch with each message.
     pub(super) fn is_full(&self) -> bool {
         self.refresh(REFRESH_IDLE);
         let least = self.least_bytes().saturating_add(BATCH_WORST_BYTES);
-        let more = if self.was_full.load(Ordering::Acquire) { BATCH_WORST_BYTES } else { 0 };
-        let is_full = self.free_bytes() < least.saturating_add(more);
-        self.was_full.store(is_full, Ordering::Release);
-        is_full
+        let free = self.free_bytes();
+        if free >= least.saturating_add(BATCH_WORST_BYTES) {
+            return false;
+        }
+        let now_ms = self.made_at.elapsed().as_millis() as u64;
+        if free < least {
+            self.full_until_ms.store(now_ms + STAYS_FULL_MS, Ordering::Release);
+        }
+        now_ms < self.full_until_ms.load(Ordering::Acquire)
     }
 
     /// Whether an operator is to be warned of the disk.
@@ -197,10 +206,12 @@ impl Space {
 
 /// A disk that does not tell counts as full: growth stops, settling goes on.
 fn read_free(ask: &FreeBytes) -> u64 {
-    ask().unwrap_or_else(|error| {
+    let free = ask().unwrap_or_else(|error| {
         tracing::warn!(%error, "the disk does not tell its free bytes; sends are refused");
         0
-    })
+    });
+    metrics::gauge!("tertulia_store_free_bytes").set(free as f64);
+    free
 }
 
 #[cfg(test)]
@@ -268,6 +279,17 @@ mod tests {
         file.0.store(5, Ordering::Relaxed);
         space.refresh(Duration::ZERO);
         assert_eq!(space.free_bytes(), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_that_never_has_much_room_stops_being_full_after_a_while() {
+        let (file, space) = space(0, 1_000);
+        assert!(space.is_full());
+        file.0.store(BATCH_WORST_BYTES + 1_000, Ordering::Relaxed);
+        tokio::time::advance(Duration::from_millis(STAYS_FULL_MS - 1)).await;
+        assert!(space.is_full());
+        tokio::time::advance(Duration::from_millis(1)).await;
+        assert!(!space.is_full());
     }
 
     #[test]

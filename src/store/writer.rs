@@ -56,9 +56,11 @@ impl StoreState {
     /// nothing is tried again, the process must end [R7].
     fn fail(&self, why: &str) {
         self.rows.journal.file.fail();
-        if !self.failed.send_replace(true) {
+        // The reason is logged first: the process may end as soon as the failure is told.
+        if !*self.failed.borrow() {
             tracing::error!(why, "the store failed to write; this process must end");
         }
+        self.failed.send_replace(true);
     }
 
     /// Runs a checkpoint; `None`: it has failed, and the store with it.
@@ -134,7 +136,6 @@ struct WriterMetrics {
     bytes: Histogram,
     sync: Histogram,
     waiting: Gauge,
-    free: Gauge,
 }
 
 impl WriterMetrics {
@@ -145,13 +146,11 @@ impl WriterMetrics {
             bytes: metrics::histogram!("tertulia_commit_bytes"),
             sync: metrics::histogram!("tertulia_fsync_seconds"),
             waiting: metrics::gauge!("tertulia_store_waiting_bytes"),
-            free: metrics::gauge!("tertulia_store_free_bytes"),
         }
     }
 
     fn read_space(&self, space: &Space) {
         self.waiting.set(space.waiting_bytes() as f64);
-        self.free.set(space.free_bytes() as f64);
     }
 
     fn count(&self, rows: usize, bytes: usize, took: Duration) {

@@ -8,6 +8,7 @@ use crate::crdt::dot::Dot;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 /// A message's name within its stream. A keyed message is named by its dot alone, as replicas may have it
 /// under different stamps. The names of other messages include the stamp, so that they are found without a
@@ -35,52 +36,49 @@ impl MessageId {
         }
     }
 
-    /// Its text for clients. It ends with a checksum of the stream's generation: dots count anew in each
-    /// stream, and the id of one queue's message must not name a message of another queue.
+    /// Its text for clients. It ends with a checksum of the name and the stream's generation, which clients do not
+    /// know. Dots count anew in each stream: the id of one queue's message must not name a message of another queue.
+    /// An altered stamp must not name the message either: its payload would seem lost.
     #[must_use]
     pub fn text(self, stream: Generation) -> String {
-        self.marked(mark_of(stream))
+        let mut bytes = self.name();
+        let hash = Sha256::new().chain_update(stream.0).chain_update(&bytes).finalize();
+        bytes.extend(&hash[..CHECKSUM_BYTES]);
+        URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    fn marked(self, mark: StreamChecksum) -> String {
-        let mut bytes = match self {
+    fn name(self) -> Vec<u8> {
+        match self {
             Self::Keyed(dot) => dot.to_bytes(),
             Self::At((hlc, dot)) => encode(&(dot, hlc), PLACE_BYTES),
-        };
-        bytes.extend(mark);
-        URL_SAFE_NO_PAD.encode(bytes)
+        }
     }
 
     /// Parses what [`MessageId::text`] wrote for the same stream.
     #[must_use]
     pub fn parse(text: &str, stream: Generation) -> Option<Self> {
-        Self::read(text).filter(|(_, mark)| *mark == mark_of(stream)).map(|(id, _)| id)
+        Self::read(text).filter(|id| id.text(stream) == text)
     }
 
-    /// Whether a text is what [`MessageId::text`] writes for another stream.
+    /// Whether a text may be what [`MessageId::text`] writes for another stream.
     #[must_use]
     pub fn is_of_another(text: &str, stream: Generation) -> bool {
-        Self::read(text).is_some_and(|(_, mark)| mark != mark_of(stream))
+        Self::read(text).is_some_and(|id| id.text(stream) != text)
     }
 
-    fn read(text: &str) -> Option<(Self, StreamChecksum)> {
+    /// The name in a text, whatever its checksum.
+    fn read(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (name, mark) = bytes.split_last_chunk()?;
+        let (name, _) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
         let id = match postcard::take_from_bytes::<Dot>(name).ok()? {
-            (dot @ Dot::Keyed(_), []) => Self::Keyed(dot),
-            (Dot::Keyed(_), _) => return None,
+            (dot @ Dot::Keyed(_), _) => Self::Keyed(dot),
             (dot, rest) => Self::At((postcard::from_bytes::<Hlc>(rest).ok()?, dot)),
         };
         // One text per name: padding bytes or longer encodings name nothing.
-        (id.marked(*mark) == text).then_some((id, *mark))
+        (id.name() == name).then_some(id)
     }
 }
 
-type StreamChecksum = [u8; 4];
-
-fn mark_of(stream: Generation) -> StreamChecksum {
-    crc32c::crc32c(&stream.0).to_le_bytes()
-}
-
+const CHECKSUM_BYTES: usize = 4;
 /// Bytes of a place, at most.
 const PLACE_BYTES: usize = 80;

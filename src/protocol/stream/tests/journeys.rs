@@ -395,6 +395,11 @@ fn a_message_id_survives_its_text() {
         assert_eq!(MessageId::parse(&text, S), Some(id));
         assert_eq!(MessageId::parse(&text, Generation([9; 16])), None, "another queue's");
         assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)));
+        for at in 0..text.len() {
+            let mut altered = text.clone();
+            altered.replace_range(at..=at, if &text[at..=at] == "A" { "B" } else { "A" });
+            assert_eq!(MessageId::parse(&altered, S), None, "{altered}");
+        }
     }
     assert_eq!(MessageId::parse("AA", S), None);
     let kept = Kept { received_ms: 1, envelope: envelope(minted, 1) };
