@@ -5,7 +5,7 @@ use super::common::fault_disk::{FaultDisk, SMALL_STORE};
 use super::common::one::{HERE, PASSWORD};
 use super::common::process::Ports;
 use serde_json::Value;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia::api::Readiness;
@@ -58,7 +58,28 @@ impl Places {
     }
 
     fn start(&self, at: usize) -> JoinHandle<Result<Node, StartError>> {
-        tokio::spawn(Node::start(self.parts(at, &self.secret), self.settings(at)))
+        self.start_with(at, &self.secret, self.settings(at))
+    }
+
+    /// Starts a node once its place is vacant. A start that failed or was aborted closes its sockets a moment
+    /// later, and here no end of a process marks that moment.
+    fn start_with(
+        &self,
+        at: usize,
+        secret: &str,
+        settings: Settings,
+    ) -> JoinHandle<Result<Node, StartError>> {
+        let (parts, http, peer) = (self.parts(at, secret), self.http[at], self.peers[at]);
+        let is_vacant = move || {
+            [http, peer].iter().all(|at| TcpListener::bind(at).is_ok())
+                && UdpSocket::bind(peer).is_ok()
+        };
+        tokio::spawn(async move {
+            while !is_vacant() {
+                tokio::task::yield_now().await;
+            }
+            Node::start(parts, settings).await
+        })
     }
 
     async fn started(&self, at: usize) -> Node {
@@ -158,9 +179,9 @@ async fn f13_other_seeds_and_another_secret_hold_the_birth_up_and_are_named() {
     let mut settings = places.settings(1);
     settings.cluster.seeds.remove(&places.peers[2].to_string());
     settings.cluster.expected = Some(2);
-    let two = tokio::spawn(Node::start(places.parts(1, &places.secret), settings));
+    let two = places.start_with(1, &places.secret, settings);
     let other = ClusterSecret::generate(&SystemRng).to_base64().to_string();
-    let three = tokio::spawn(Node::start(places.parts(2, &other), places.settings(2)));
+    let three = places.start_with(2, &other, places.settings(2));
     let said = places.says(0, "does not name").await;
     let (second, third) = (places.peers[1].to_string(), places.peers[2].to_string());
     let detail = said["detail"].as_str().unwrap();
@@ -207,7 +228,7 @@ async fn f13_a_member_starts_again_with_all_seeds_some_itself_or_none() {
         let mut settings = places.settings(2);
         settings.cluster.seeds = seeds.iter().cloned().collect();
         settings.cluster.expected = expected;
-        let again = tokio::spawn(Node::start(places.parts(2, &places.secret), settings));
+        let again = places.start_with(2, &places.secret, settings);
         let again = done(again).await.unwrap();
         assert_eq!(again.id(), id);
         assert!(again.replication().coordinator.layouts().votes());
@@ -243,7 +264,7 @@ async fn f13_a_node_born_alone_joins_like_a_new_one_if_it_holds_nothing() {
     let alone = |at: usize| {
         let mut settings = places.settings(at);
         (settings.cluster.seeds, settings.cluster.expected) = Default::default();
-        tokio::spawn(Node::start(places.parts(at, &places.secret), settings))
+        places.start_with(at, &places.secret, settings)
     };
     let nodes = [done(alone(0)).await.unwrap(), done(alone(1)).await.unwrap()];
     nodes[0].broker().access.register(None, HERE, "ana", PASSWORD).await.unwrap();
@@ -268,10 +289,10 @@ async fn f13_a_node_born_alone_joins_like_a_new_one_if_it_holds_nothing() {
     other.stop().await;
     // An unused node with another secret has nothing to lose either.
     let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
-    let refused = Node::start(places.parts(1, &secret), places.settings(1)).await.err().unwrap();
+    let refused = done(places.start_with(1, &secret, places.settings(1))).await.err().unwrap();
     assert!(matches!(refused, StartError::Unused { .. }), "{refused}");
     again.stop().await;
-    let refused = Node::start(places.parts(0, &secret), places.settings(0)).await.err().unwrap();
+    let refused = done(places.start_with(0, &secret, places.settings(0))).await.err().unwrap();
     assert!(matches!(refused, StartError::WrongSecret { .. }), "{refused}");
 }
 
@@ -279,7 +300,7 @@ async fn f13_a_node_born_alone_joins_like_a_new_one_if_it_holds_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_alone_starts_though_its_port_for_others_is_taken() {
     let places = Places::new();
-    let taken = std::net::TcpListener::bind(places.peers[0]).unwrap();
+    let taken = TcpListener::bind(places.peers[0]).unwrap();
     let mut settings = places.settings(0);
     (settings.cluster.seeds, settings.cluster.expected) = Default::default();
     let start = Node::start(places.parts(0, &places.secret), settings);
