@@ -32,6 +32,9 @@ QUEUES = {
     "mail": {"ready": 7, "leased": 1, "delayed": 6, "dead": 0},
     "reports": {"ready": 4, "leased": 2, "delayed": 1, "dead": 4},
 }
+# Alerts that may be raised with reason. How fast the disk fills is up to the machine. The dead letters above count as
+# new if a scrape falls between two of them.
+EITHER_WAY = {"TertuliaDiskLow", "TertuliaNewDeadLetters"}
 
 
 def expect(what, look, wanted):
@@ -125,8 +128,8 @@ def rules():
 
 
 def alerts():
-    """Those that are pending or firing. How fast the disk fills is up to the machine."""
-    return {it["name"] for it in rules() if it["state"] != "inactive"} - {"TertuliaDiskLow"}
+    """The alerts that are pending or firing."""
+    return {it["name"] for it in rules() if it["state"] != "inactive"} - EITHER_WAY
 
 
 def check(cluster, key_file):
@@ -156,7 +159,9 @@ def check(cluster, key_file):
     expect("unknown metrics", lambda: names - set(ask("label/__name__/values")), set())
     tell(len(names), "metrics that they name exist")
 
-    raised = values("count_over_time(ALERTS[1h])", "alertname").keys() - {"TertuliaDiskLow"}
+    # An alert may be pending for a moment: its rule has a `for` to that end.
+    fired = 'count_over_time(ALERTS{alertstate="firing"}[1h])'
+    raised = values(fired, "alertname").keys() - EITHER_WAY
     expect("alerts of a healthy cluster", lambda: raised | alerts(), set())
     expect("nodes down", lambda: values(panels["Nodes down"][0]), {"": 0})
     # The node that dispatches the most, so that the others have to take over.
