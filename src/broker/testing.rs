@@ -35,21 +35,30 @@ pub(crate) const THERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 /// The password of every user that `user` makes.
 pub(crate) const PASSWORD: &str = "correct horse";
 
-/// A clock that tests move. Boottime and wall time run alike.
-pub(crate) struct TestClock(AtomicU64);
+/// A clock that tests move.
+#[derive(Default)]
+pub(crate) struct TestClock {
+    boottime_ms: AtomicU64,
+    ahead_ms: AtomicU64,
+}
 
 impl TestClock {
+    /// Sets how far the wall clock alone is ahead.
+    pub(crate) fn set_ahead_ms(&self, ms: u64) {
+        self.ahead_ms.store(ms, Ordering::Relaxed);
+    }
+
     pub(crate) fn advance_ms(&self, ms: u64) {
-        self.0.fetch_add(ms, Ordering::Relaxed);
+        self.boottime_ms.fetch_add(ms, Ordering::Relaxed);
     }
 }
 
 impl Clock for TestClock {
     fn wall_ms(&self) -> u64 {
-        1_700_000_000_000 + self.0.load(Ordering::Relaxed)
+        1_700_000_000_000 + self.boottime_ms() + self.ahead_ms.load(Ordering::Relaxed)
     }
     fn boottime_ms(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.boottime_ms.load(Ordering::Relaxed)
     }
     fn kernel_boot_id(&self) -> u64 {
         1
@@ -99,7 +108,7 @@ fn broker_on(
     registers: Arc<Registers>,
     settings: BrokerSettings,
 ) -> (Arc<Broker>, Arc<TestClock>) {
-    let clock = Arc::new(TestClock(AtomicU64::new(1_000_000)));
+    let clock = Arc::new(TestClock { boottime_ms: 1_000_000.into(), ..TestClock::default() });
     let rng = Arc::new(SystemRng);
     let keys = Arc::new(Keys::derive(&ClusterSecret::parse(&"A".repeat(44)).unwrap(), "test"));
     let replication = replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>));

@@ -17,7 +17,7 @@ use super::{BrokerParts, BrokerSettings};
 use crate::base::ids::UserId;
 use crate::base::limits;
 use crate::base::seams::{Clock, Rng};
-use crate::metadata::{Catalog, Registers};
+use crate::metadata::{Catalog, Layouts, Registers};
 use crate::security::{Keys, Passwords};
 use password_cache::BasicCache;
 use rate_limits::Rates;
@@ -31,7 +31,10 @@ pub struct Access {
     registers: Arc<Registers>,
     keys: Arc<Keys>,
     passwords: Arc<Passwords>,
+    layouts: Arc<Layouts>,
     clock: Arc<dyn Clock>,
+    /// Read once: the system reads it from a file.
+    kernel_boot_id: u64,
     rng: Arc<dyn Rng>,
     settings: BrokerSettings,
     basic: BasicCache,
@@ -60,7 +63,9 @@ impl Access {
             registers: parts.registers.clone(),
             keys: parts.keys.clone(),
             passwords: parts.passwords.clone(),
+            layouts: parts.replication.coordinator.layouts().clone(),
             clock: parts.clock.clone(),
+            kernel_boot_id: parts.clock.kernel_boot_id(),
             rng: parts.rng.clone(),
             settings: parts.settings.clone(),
             basic: BasicCache::new(&*parts.rng),

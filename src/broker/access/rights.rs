@@ -7,7 +7,7 @@ use crate::base::names::QueueName;
 use crate::base::rules::{Rule, rule_on};
 use crate::broker::object::Object;
 use crate::broker::{BrokerResult, Caller, Credential, Refusal};
-use crate::protocol::record::{Grantee, Kind, RecordKey, Right, User};
+use crate::protocol::record::{Grantee, Kind, RecordKey, Right, Session, User};
 use std::collections::BTreeSet;
 use std::slice::from_ref;
 
@@ -67,7 +67,7 @@ impl Access {
                 let record = self.catalog.live(key);
                 let session = record.as_ref().and_then(|record| record.session());
                 session.is_some_and(|session| {
-                    session.expires_ms > now_ms
+                    !self.has_expired(session, now_ms)
                         && self.enabled(by, |user| user.keeps(session)) == Some(true)
                 })
             }
@@ -84,6 +84,17 @@ impl Access {
             }
         };
         credential && self.enabled(by, |_| ()).is_some()
+    }
+
+    /// Whether a session's time is over at a wall time.
+    ///
+    /// A cluster outvotes a wrong wall clock. A node that is alone cannot, so it goes by the boottime, which never
+    /// steps, as long as the kernel runs in which the session began.
+    pub(super) fn has_expired(&self, session: &Session, now_ms: u64) -> bool {
+        let by_wall = session.expires_ms <= now_ms;
+        let by_boottime = session.expires_boottime_ms <= self.clock.boottime_ms();
+        let differs = by_wall != by_boottime && session.kernel_boot_id == self.kernel_boot_id;
+        if differs && self.layouts.others().is_empty() { by_boottime } else { by_wall }
     }
 
     /// Refuses a caller whose credential has ended since it was authenticated: for waits and connections

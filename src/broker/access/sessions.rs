@@ -82,22 +82,17 @@ impl Access {
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
         };
         let record = self.records.find(&key, Refusal::Unauthenticated).await?;
-        let (user, user_name, expires_ms, credential) = match &record.value {
-            Value::Session(it) => (
-                it.user,
-                &it.user_name,
-                Some(it.expires_ms),
-                Credential::Session { id: it.id, key },
-            ),
-            Value::ApiKey(it) => {
+        let now_ms = self.clock.wall_ms();
+        let (user, user_name, credential) = match &record.value {
+            Value::Session(it) if !self.has_expired(it, now_ms) => {
+                (it.user, &it.user_name, Credential::Session { id: it.id, key })
+            }
+            Value::ApiKey(it) if it.expires_ms.is_none_or(|end| end > now_ms) => {
                 let scopes = it.scopes.clone();
-                (it.user, &it.user_name, it.expires_ms, Credential::ApiKey { id: it.id, scopes })
+                (it.user, &it.user_name, Credential::ApiKey { id: it.id, scopes })
             }
             _ => return Err(Refusal::Unauthenticated),
         };
-        if expires_ms.is_some_and(|end| end <= self.clock.wall_ms()) {
-            return Err(Refusal::Unauthenticated);
-        }
         let session = record.session();
         let holder = || {
             let (name, holder) = self.catalog.user_by_id(user).ok_or(Refusal::Unauthenticated)?;
@@ -199,6 +194,8 @@ impl Access {
             address: address_text(origin.address),
             epoch: user.sessions_epoch,
             bound: terms.bound,
+            kernel_boot_id: self.kernel_boot_id,
+            expires_boottime_ms: self.clock.boottime_ms() + ttl_ms,
         };
         let key = RecordKey::new(Kind::Session, hash);
         self.create(&key, Value::Session(session.clone())).await?;
@@ -230,7 +227,8 @@ impl Access {
         let sessions = records.iter().filter_map(|(_, record)| record.session());
         let user = self.catalog.user_by_id(by.user);
         let user = user.as_ref().and_then(|(_, record)| record.user());
-        let goes_on = |it: &&Session| it.expires_ms > now_ms && user.is_some_and(|u| u.keeps(it));
+        let goes_on =
+            |it: &&Session| !self.has_expired(it, now_ms) && user.is_some_and(|u| u.keeps(it));
         let living = sessions.filter(goes_on).cloned();
         let order = |session: &Session| place(session.created_ms, &session.id.0);
         self.page_of_own(b"sessions", by, cursor, limit, living.collect(), order)
@@ -285,7 +283,7 @@ impl Access {
     /// Whether a session or an API key has expired, or its user is gone [R40].
     fn is_over(&self, key: &RecordKey, now_ms: u64) -> bool {
         self.catalog.live(key).is_some_and(|record| match &record.value {
-            Value::Session(it) => it.expires_ms <= now_ms || self.is_gone(it.user),
+            Value::Session(it) => self.has_expired(it, now_ms) || self.is_gone(it.user),
             Value::ApiKey(it) => {
                 it.expires_ms.is_some_and(|end| end <= now_ms) || self.is_gone(it.user)
             }
@@ -398,7 +396,7 @@ impl Access {
             };
             sessions.sort_by_key(|(_, record)| {
                 record.session().is_none_or(|it| {
-                    it.created_ms <= now_ms && it.expires_ms > now_ms && is_kept(it)
+                    it.created_ms <= now_ms && !self.has_expired(it, now_ms) && is_kept(it)
                 })
             });
             let count = sessions.len().saturating_sub(SESSIONS_PER_USER_MAX);

@@ -122,6 +122,8 @@ fn session(id: u8, owner: u8, created_ms: u64, expires_ms: u64) -> Value {
         address: String::new(),
         epoch: 4,
         bound: false,
+        kernel_boot_id: 0,
+        expires_boottime_ms: 0,
     })
 }
 

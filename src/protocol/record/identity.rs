@@ -91,6 +91,10 @@ pub struct Session {
     pub epoch: u64,
     /// The session is accepted only from `address`.
     pub bound: bool,
+    /// The run of the kernel in which the login was made (`Clock::kernel_boot_id`).
+    pub kernel_boot_id: u64,
+    /// The end by that kernel's boottime, in ms: for a node that has no other clock to compare its wall clock with.
+    pub expires_boottime_ms: u64,
 }
 
 /// An API key: its secret is known to the client alone.

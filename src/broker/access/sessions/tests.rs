@@ -292,7 +292,11 @@ async fn what_expired_is_swept_in_batches() {
     assert!(broker.access.authenticate_bearer(session.token.as_str(), HERE).await.is_ok());
     assert_eq!(broker.records.catalog.sessions_of(ana.user).len(), 1);
     for n in 0..501u32 {
-        let value = Value::Session(Session { expires_ms: 5, ..session.session.clone() });
+        let value = Value::Session(Session {
+            expires_ms: 5,
+            expires_boottime_ms: 5,
+            ..session.session.clone()
+        });
         let key = RecordKey::new(Kind::Session, n.to_be_bytes());
         broker.access.create(&key, value).await.unwrap();
     }
@@ -402,6 +406,8 @@ fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
         address: String::new(),
         epoch,
         bound: false,
+        kernel_boot_id: 0,
+        expires_boottime_ms: 0,
     };
     assert_eq!([1, 2, 3].map(|epoch| user.keeps(&of(epoch))), [false, true, true]);
     let other = Session { user: crate::base::ids::UserId([3; 16]), ..of(2) };
@@ -416,4 +422,27 @@ async fn concurrent_password_guesses_reveal_no_more_than_sequential_ones() {
     let refused = futures_util::future::join_all(guesses).await;
     let judged = refused.iter().filter(|refusal| **refusal == Refusal::BadCredentials).count();
     assert_eq!(judged, 10, "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_lone_node_ends_a_session_after_its_time_whatever_the_wall_clock_does() {
+    const DAY_MS: u64 = 86_400_000;
+    let (broker, clock) = broker_and_clock();
+    user(&broker, "ana").await;
+    let access = &broker.access;
+    let log_in = async || access.log_in("ana", PASSWORD, 600, HERE).await.unwrap();
+    let works = async |new: &NewSession| access.authenticate_bearer(new.token.as_str(), HERE).await;
+    let before = log_in().await;
+    clock.set_ahead_ms(3 * DAY_MS);
+    assert_eq!(access.sweep().await, Ok(0));
+    let (ana, meanwhile) = (works(&before).await.unwrap(), log_in().await);
+    assert!(access.is_current(&ana));
+    assert_eq!(access.list_sessions(&ana, None, 10).await.unwrap().items.len(), 2);
+    let of_another_boot = Session { kernel_boot_id: 2, ..before.session.clone() };
+    assert!(access.has_expired(&of_another_boot, access.clock.wall_ms()));
+    clock.set_ahead_ms(0);
+    clock.advance_ms(599_999);
+    assert!(works(&before).await.is_ok() && works(&meanwhile).await.is_ok());
+    clock.advance_ms(1);
+    assert!(works(&before).await.is_err() && works(&meanwhile).await.is_err());
 }
