@@ -4,7 +4,8 @@
 
 use super::ids::UserId;
 use super::limits::{
-    CONNECTIONS_BYTES_MAX, REFUSALS_BYTES_MAX, STRANGERS_BYTES_MAX, USERS_BYTES_MAX,
+    BODY_COST, CONNECTIONS_BYTES_MAX, PASSWORD_HASHES_AT_ONCE, RECEIVE_BYTES_MAX,
+    REFUSALS_BYTES_MAX, STRANGERS_BYTES_MAX, USERS_BYTES_MAX,
 };
 use super::shares::{Ledger, network_of};
 use bytes::Bytes;
@@ -22,6 +23,44 @@ impl MemoryFull {
         "your requests and unread answers take their whole share of this node's memory";
 }
 
+/// Bytes that a node takes beside the pools for clients: the program, its caches, hashes of passwords, and the rows
+/// of the journal.
+const OWN_BYTES: usize = 192 << 20;
+
+/// The sizes of the pools in bytes, and what else depends on the memory that a node may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryPlan {
+    users: usize,
+    strangers: usize,
+    refusals: usize,
+    connections: usize,
+    /// Passwords that are hashed at once.
+    pub hashes_at_once: usize,
+}
+
+impl MemoryPlan {
+    /// The plan for a process that is killed above `limit` bytes. Limits below 256 MiB are planned like 256 MiB; from
+    /// 2,240 MiB on, and without a limit, each pool has its full size.
+    #[must_use]
+    pub fn within(limit: Option<usize>) -> Self {
+        let spare = limit.unwrap_or(usize::MAX).saturating_sub(OWN_BYTES).max(64 << 20);
+        Self {
+            users: USERS_BYTES_MAX.min(spare / 2),
+            strangers: STRANGERS_BYTES_MAX.min(spare / 16),
+            refusals: REFUSALS_BYTES_MAX.min(spare / 32),
+            connections: CONNECTIONS_BYTES_MAX.min(spare / 4),
+            hashes_at_once: if spare < 256 << 20 { 1 } else { PASSWORD_HASHES_AT_ONCE },
+        }
+    }
+
+    /// Bytes of the largest body that fits into one user's share. A larger one could only ever be answered
+    /// `overloaded`, which tells the client to try again.
+    #[must_use]
+    pub fn body_bytes_max(&self) -> usize {
+        self.users / 2 / (BODY_COST + 1)
+    }
+}
+
 /// The memory of one node. Clones are the same memory.
 #[derive(Clone)]
 pub struct Memory(Arc<Mutex<Pools>>);
@@ -33,6 +72,7 @@ struct Pools {
     strangers: Ledger<IpAddr>,
     refusals: Ledger<IpAddr>,
     connections: Ledger<IpAddr>,
+    plan: MemoryPlan,
 }
 
 /// The pool from which an account is served.
@@ -60,21 +100,28 @@ pub struct Reservation {
 
 impl Default for Memory {
     fn default() -> Self {
-        Self::new(USERS_BYTES_MAX, STRANGERS_BYTES_MAX)
+        Self::planned(MemoryPlan::within(None))
     }
 }
 
 impl Memory {
     /// A memory with so many bytes for all users, and so many for all clients that are not known.
+    #[cfg(test)]
+    pub(crate) fn new(users: usize, strangers: usize) -> Self {
+        Self::planned(MemoryPlan { users, strangers, ..MemoryPlan::within(None) })
+    }
+
+    /// A memory with the pools of a plan.
     #[must_use]
-    pub fn new(users_bytes: usize, strangers_bytes: usize) -> Self {
+    pub fn planned(plan: MemoryPlan) -> Self {
         Self(Arc::new(Mutex::new(Pools {
-            users: Ledger::new(users_bytes),
+            users: Ledger::new(plan.users),
             // An address gets more than a user: one greedy user must not stop others behind the same proxy.
-            addresses: Ledger::new(users_bytes / 2 * 3),
-            strangers: Ledger::new(strangers_bytes),
-            refusals: Ledger::new(REFUSALS_BYTES_MAX),
-            connections: Ledger::new(CONNECTIONS_BYTES_MAX),
+            addresses: Ledger::new(plan.users / 2 * 3),
+            strangers: Ledger::new(plan.strangers),
+            refusals: Ledger::new(plan.refusals),
+            connections: Ledger::new(plan.connections),
+            plan,
         })))
     }
 
@@ -103,6 +150,12 @@ impl Memory {
         self.account(Payer::Connection { is_proxy }, address)
     }
 
+    /// Bytes of messages at which a receive or a look stops reading, so that its answer fits into the user's share.
+    #[must_use]
+    pub fn page_bytes_max(&self) -> usize {
+        RECEIVE_BYTES_MAX.min(self.lock().plan.users / 16)
+    }
+
     /// Bytes that all accounts hold together.
     #[must_use]
     pub fn taken(&self) -> usize {
@@ -129,7 +182,7 @@ impl Pools {
             Payer::Stranger => self.strangers.allows(*network, more),
             Payer::Refused => self.refusals.allows(*network, more),
             Payer::Connection { is_proxy } => {
-                (is_proxy && self.connections.total() + more <= CONNECTIONS_BYTES_MAX / 8 * 7)
+                (is_proxy && self.connections.total() + more <= self.plan.connections / 8 * 7)
                     || self.connections.allows(*network, more)
             }
         }
@@ -265,5 +318,18 @@ mod tests {
         assert_eq!((memory.taken(), &last[..]), (5, &b"o"[..]));
         drop(last);
         assert_eq!(memory.taken(), 0);
+    }
+
+    #[test]
+    fn the_pools_fit_into_a_limit_and_are_whole_without_one() {
+        for limit in [256 << 20, 512 << 20, 1 << 30, 2 << 30] {
+            let plan = MemoryPlan::within(Some(limit));
+            let pools = plan.users + plan.strangers + plan.refusals + plan.connections;
+            assert!(OWN_BYTES + pools <= limit, "{plan:?}");
+            let account = Memory::planned(plan).of_user(UserId([1; 16]), [192, 0, 2, 1].into());
+            assert!(account.reserve(BODY_COST * plan.body_bytes_max() + (1 << 20)).is_ok());
+        }
+        assert_eq!(MemoryPlan::within(Some(2_240 << 20)), MemoryPlan::within(None));
+        assert!(MemoryPlan::within(None).body_bytes_max() >= crate::base::limits::BODY_BYTES_TOP);
     }
 }

@@ -7,6 +7,7 @@
 pub mod clock;
 pub mod cluster_clock;
 pub mod connections;
+pub mod container;
 pub mod encode;
 pub mod hlc;
 pub mod ids;

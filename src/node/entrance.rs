@@ -89,6 +89,7 @@ impl Entrance {
         let options = Options {
             proxies: settings.http.trusted_proxies.clone(),
             idle_time: settings.http.idle,
+            memory: Memory::planned(parts.memory),
             ..Options::default()
         };
         let memory = options.memory.clone();

@@ -2,6 +2,8 @@
 
 use crate::api::Readiness;
 use crate::base::clock::SystemClock;
+use crate::base::container;
+use crate::base::memory::MemoryPlan;
 use crate::base::rng::SystemRng;
 use crate::base::seams::{Clock, Disk, Net, Rng, Spawn, SystemNet, SystemSpawn};
 use crate::security::ClusterSecret;
@@ -30,6 +32,8 @@ pub struct Parts {
     pub admin_password: Option<zeroize::Zeroizing<String>>,
     /// scrypt's cost; only tests lower it.
     pub password_cost_log2: u8,
+    /// How the memory is shared out that the process may use.
+    pub memory: MemoryPlan,
     /// Renders the metrics.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Whether nodes speak TLS with each other. Only a simulation turns it off.
@@ -61,6 +65,7 @@ impl Parts {
             secret,
             admin_password: None,
             password_cost_log2: PASSWORD_COST_LOG2,
+            memory: MemoryPlan::within(container::memory_limit()),
             metrics,
             peer_tls: true,
             before_serving: None,

@@ -67,6 +67,12 @@ impl Passwords {
         }
     }
 
+    /// Hashes so many passwords at once, instead of [`PASSWORD_HASHES_AT_ONCE`].
+    #[must_use]
+    pub fn at_once(self, hashes: usize) -> Self {
+        Self { running: Arc::new(Semaphore::new(hashes)), ..self }
+    }
+
     /// The PHC string to store for a password.
     ///
     /// # Errors

@@ -73,6 +73,7 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<HandClock>) -> Node {
         admin_password: None,
         password_cost_log2: 4,
         metrics: Arc::new(String::new),
+        memory: tertulia::base::memory::MemoryPlan::within(None),
         peer_tls: true,
         before_serving: None,
         readiness: Default::default(),

@@ -163,6 +163,7 @@ impl Cluster {
             admin_password: None,
             password_cost_log2: 1,
             metrics: Arc::new(String::new),
+            memory: tertulia::base::memory::MemoryPlan::within(None),
             peer_tls: false,
             before_serving: None,
             readiness: Default::default(),

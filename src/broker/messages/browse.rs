@@ -2,7 +2,6 @@
 
 use super::Messaging;
 use super::sources::{Reading, Source};
-use crate::base::limits;
 use crate::base::memory::Reservation;
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::{BrokerResult, Caller, Outcome, Page, Refusal};
@@ -81,7 +80,7 @@ impl Messaging {
             state: state.map(standing),
             after: list.after(&self.keys, cursor)?.and_then(place),
             limit,
-            bytes_max: limits::RECEIVE_BYTES_MAX,
+            bytes_max: self.memory.page_bytes_max(),
         };
         let looking =
             self.operations.browse(&reading.stream, reading.reader, browse, reading.retention_ms);

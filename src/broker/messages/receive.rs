@@ -82,7 +82,7 @@ impl Messaging {
         request: ReceiveRequest,
         idle: impl FnMut() + Send,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
-        self.receive_within(by, source, request, limits::RECEIVE_BYTES_MAX, idle).await
+        self.receive_within(by, source, request, self.memory.page_bytes_max(), idle).await
     }
 
     /// [`Self::receive`] with another limit on the bytes of all bodies; one message always fits.

@@ -1,0 +1,58 @@
+//! The memory limit of the container or service that the process runs in, from Linux's control groups.
+
+use std::path::{Path, PathBuf};
+
+/// The lowest memory limit of the process's control group and the groups above it, in bytes. `None`: there is no
+/// limit, or it cannot be read.
+#[must_use]
+pub fn memory_limit() -> Option<usize> {
+    lowest_limit(&|path| std::fs::read_to_string(path).ok())
+}
+
+fn lowest_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
+    let groups = read(Path::new("/proc/self/cgroup"))?;
+    let files = groups.lines().flat_map(|line| limit_files(line).unwrap_or_default());
+    // Version 2 writes `max` for no limit, version 1 a number near 2^63.
+    files
+        .filter_map(|file| read(&file)?.trim().parse().ok())
+        .filter(|bytes| (*bytes as u64) < 1 << 60)
+        .min()
+}
+
+/// The files that may hold a limit, for a line of `/proc/self/cgroup`. A container may see its own group at the root
+/// of the mount, whatever the line says.
+fn limit_files(line: &str) -> Option<Vec<PathBuf>> {
+    let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+    let (mount, file) = match controllers {
+        "" => ("/sys/fs/cgroup", "memory.max"),
+        "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+        _ => return None,
+    };
+    Some(Path::new(group).ancestors().map(|it| Path::new(mount).join(it).join(file)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<usize> {
+        lowest_limit(&|path| match path.strip_prefix("/sys/fs/cgroup") {
+            Ok(path) => {
+                files.iter().find(|it| Path::new(it.0) == path).map(|it| format!("{}\n", it.1))
+            }
+            Err(_) => Some(groups.to_owned()),
+        })
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_own_group_and_those_above_counts() {
+        let pod =
+            [("pod/memory.max", "500"), ("pod/app/memory.max", "max"), ("other/memory.max", "1")];
+        assert_eq!(limit("0::/pod/app\n", &pod), Some(500));
+        assert_eq!(limit("0::/\n", &[("memory.max", "300")]), Some(300));
+        assert_eq!(limit("0::/\n", &[("memory.max", "max")]), None);
+        let old = "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n0::/\n";
+        assert_eq!(limit(old, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
+        assert_eq!(limit(old, &[("memory/memory.limit_in_bytes", "9223372036854771712")]), None);
+    }
+}
