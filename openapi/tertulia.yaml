@@ -33,6 +33,8 @@ tags:
   description: 'Topics and who may use them: each message reaches every subscription that wants it.'
 - name: subscriptions
   description: Named readers of a topic, each with its own place and filter.
+- name: backlogs
+  description: What waits where, now and over the last hour.
 - name: operations
   description: The node's state, for those who run it.
 paths:
@@ -1687,6 +1689,77 @@ paths:
           $ref: '#/components/responses/403_forbidden'
         '404':
           $ref: '#/components/responses/404_queue-not-found_topic-not-found_subscription-not-found_message-not-found'
+        '408':
+          $ref: '#/components/responses/408_body-timeout'
+        '409':
+          $ref: '#/components/responses/409_draining'
+        '413':
+          $ref: '#/components/responses/413_too-large'
+        '415':
+          $ref: '#/components/responses/415_unsupported-media-type'
+        '422':
+          $ref: '#/components/responses/422_validation_idempotency-mismatch'
+        '429':
+          $ref: '#/components/responses/429_rate-limited_quota'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/queues/{queue}/moves:
+    post:
+      tags:
+      - queues
+      summary: Move messages into another queue
+      description: |-
+        Into another queue of the same owner; you need the right to send there. A message gets a new id, and keeps its sender, its content and what is left of its delay and time to live. Leased messages and those too large for that queue stay, and are in `skipped_count`. A message that is received during the call may come in both queues. Repeat until `remaining_count` is 0.
+
+        Needs: the right `manage` on the queue; owner and administrators have it.
+      operationId: move_messages
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: queue
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The queue's name.
+        required: true
+        example: orders
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/MoveRequest'
+            example:
+              to: parked
+              max_messages: 100
+        required: true
+      responses:
+        '200':
+          description: How many messages were moved.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/RedriveResult'
+              example:
+                moved_count: 2
+                remaining_count: 0
+                skipped_count: 0
+        '400':
+          $ref: '#/components/responses/400_malformed'
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
+        '404':
+          $ref: '#/components/responses/404_queue-not-found_message-not-found'
         '408':
           $ref: '#/components/responses/408_body-timeout'
         '409':
@@ -3947,6 +4020,76 @@ paths:
           $ref: '#/components/responses/500_internal'
         '503':
           $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/topics/{topic}/trials:
+    post:
+      tags:
+      - subscriptions
+      summary: Try a message against filters
+      description: |-
+        Publishes nothing.
+
+        Needs: any right on the topic.
+      operationId: try_filters
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: topic
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The topic's name.
+        required: true
+        example: news
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/TrialRequest'
+            example:
+              routing_key: sports.football
+              filter:
+                routing_key: '*.football'
+        required: false
+      responses:
+        '200':
+          description: The filters that the message passes.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/TrialResult'
+              example:
+                subscriptions:
+                - sports
+                filter_matches: true
+        '400':
+          $ref: '#/components/responses/400_malformed'
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
+        '404':
+          $ref: '#/components/responses/404_topic-not-found'
+        '408':
+          $ref: '#/components/responses/408_body-timeout'
+        '413':
+          $ref: '#/components/responses/413_too-large'
+        '415':
+          $ref: '#/components/responses/415_unsupported-media-type'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
   /v1/topics/{topic}/subscriptions/{subscription}/messages:
     get:
       tags:
@@ -4886,6 +5029,365 @@ paths:
           $ref: '#/components/responses/500_internal'
         '503':
           $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/backlogs:
+    get:
+      tags:
+      - backlogs
+      summary: Search and sort queues, topics and subscriptions by what waits there
+      description: |-
+        Answered from counts that the nodes tell each other: every 10 seconds, and every 2 while somebody looks. For the counts of this moment look at one queue. An item whose counts change between two pages may be on both, or on neither.
+
+        Needs: any user.
+      operationId: list_backlogs
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: kind
+        schema:
+          $ref: '#/components/schemas/BacklogKind'
+        in: query
+        description: 'Only this kind. Default: queues and subscriptions.'
+        required: false
+      - name: search
+        schema:
+          type: string
+          maxLength: 257
+          minLength: 0
+          pattern: ^[ -~]*$
+        in: query
+        description: Only names that contain this text, in any case.
+        required: false
+      - name: sort
+        schema:
+          $ref: '#/components/schemas/BacklogSort'
+        in: query
+        description: 'The order. Default: `name`.'
+        required: false
+      - name: limit
+        schema:
+          type: integer
+          format: int32
+          maximum: 500
+          minimum: 1
+        in: query
+        description: 'Items on a page. Default: 100.'
+        required: false
+      - name: cursor
+        schema:
+          type: string
+          maxLength: 1024
+          minLength: 1
+          pattern: ^[A-Za-z0-9_-]+$
+        in: query
+        description: 'Where the page before ended: its `next_cursor`.'
+        required: false
+      responses:
+        '200':
+          description: A page of what you may see.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/BacklogPage'
+              example:
+                items:
+                - kind: queue
+                  name: orders
+                  owner: alice
+                  paused: false
+                  ready: 1
+                  leased: 0
+                  delayed: 0
+                  dead: 0
+                  dead_letters: 0
+                  bytes: 312
+                  oldest_age_seconds: 7
+                  receivers_waiting: 0
+                  replicas_behind: 0
+                  in_per_second: 0.1
+                  out_per_second: 0
+                  age_ms: 840
+                total_count: 1
+                age_ms: 840
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/history:
+    get:
+      tags:
+      - backlogs
+      summary: The totals of the last hour
+      description: |-
+        Each node keeps an hour in memory, and begins anew when it starts. With more than some 150 busy queues the curves get coarser, so that the memory stays bounded.
+
+        Needs: any user.
+      operationId: get_history
+      security:
+      - basic: []
+      - bearer: []
+      responses:
+        '200':
+          description: The totals of all queues and subscriptions that you may see.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/History'
+              example:
+                step_seconds: 10
+                samples:
+                - at: '2026-01-02T03:04:12.678Z'
+                  ready: 1
+                  leased: 0
+                  delayed: 0
+                  dead: 0
+                  bytes: 312
+                  oldest_age_seconds: 7
+                  in_per_second: 0.1
+                  out_per_second: 0
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/queues/{queue}/history:
+    get:
+      tags:
+      - backlogs
+      summary: A queue's counts of the last hour
+      description: 'Needs: any right on the queue.'
+      operationId: get_queue_history
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: queue
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The queue's name.
+        required: true
+        example: orders
+      responses:
+        '200':
+          description: The queue's counts.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/History'
+              example:
+                step_seconds: 10
+                samples:
+                - at: '2026-01-02T03:04:12.678Z'
+                  ready: 1
+                  leased: 0
+                  delayed: 0
+                  dead: 0
+                  bytes: 312
+                  oldest_age_seconds: 7
+                  in_per_second: 0.1
+                  out_per_second: 0
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
+        '404':
+          $ref: '#/components/responses/404_queue-not-found'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/topics/{topic}/history:
+    get:
+      tags:
+      - backlogs
+      summary: A topic's counts of the last hour
+      description: 'Needs: any right on the topic.'
+      operationId: get_topic_history
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: topic
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The topic's name.
+        required: true
+        example: news
+      responses:
+        '200':
+          description: The totals of the topic's subscriptions that you may see.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/History'
+              example:
+                step_seconds: 10
+                samples:
+                - at: '2026-01-02T03:04:12.678Z'
+                  ready: 1
+                  leased: 0
+                  delayed: 0
+                  dead: 0
+                  bytes: 312
+                  oldest_age_seconds: 7
+                  in_per_second: 0.1
+                  out_per_second: 0
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
+        '404':
+          $ref: '#/components/responses/404_topic-not-found'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/topics/{topic}/subscriptions/{subscription}/history:
+    get:
+      tags:
+      - backlogs
+      summary: A subscription's counts of the last hour
+      description: 'Needs: the subscription''s creator, the topic''s owner, or an administrator.'
+      operationId: get_subscription_history
+      security:
+      - basic: []
+      - bearer: []
+      parameters:
+      - name: topic
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The topic's name.
+        required: true
+        example: news
+      - name: subscription
+        schema:
+          type: string
+          maxLength: 128
+          minLength: 1
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        in: path
+        description: The subscription's name.
+        required: true
+        example: sports
+      responses:
+        '200':
+          description: The subscription's counts.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/History'
+              example:
+                step_seconds: 10
+                samples:
+                - at: '2026-01-02T03:04:12.678Z'
+                  ready: 1
+                  leased: 0
+                  delayed: 0
+                  dead: 0
+                  bytes: 312
+                  oldest_age_seconds: 7
+                  in_per_second: 0.1
+                  out_per_second: 0
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden_not-owner'
+        '404':
+          $ref: '#/components/responses/404_topic-not-found_subscription-not-found'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
+  /v1/events:
+    get:
+      tags:
+      - operations
+      summary: Follow the totals and the cluster
+      description: |-
+        `event: counts` with the present totals of `get_history` as a `Sample` in `data`, at once and every 2 seconds; `event: cluster` with a `ClusterView`, at once and when it changes; `event: closing` before the node ends the stream. Unknown parameters are ignored here. Swagger UI shows nothing of a stream: try `curl -N`.
+
+        Needs: any user.
+      operationId: stream_events
+      security:
+      - basic: []
+      - bearer: []
+      responses:
+        '200':
+          description: Server-sent events, for as long as you listen.
+          headers:
+            X-Request-Id:
+              $ref: '#/components/headers/X-Request-Id'
+          content:
+            text/event-stream:
+              schema:
+                type: string
+              example: |+
+                event: message
+                id: Xk2abcdefgh
+                data: {"id":"Xk2abcdefgh"}
+
+        '401':
+          $ref: '#/components/responses/401_unauthenticated'
+        '403':
+          $ref: '#/components/responses/403_forbidden'
+        '422':
+          $ref: '#/components/responses/422_validation'
+        '429':
+          $ref: '#/components/responses/429_rate-limited'
+        '500':
+          $ref: '#/components/responses/500_internal'
+        '503':
+          $ref: '#/components/responses/503_not-enough-replicas_overloaded'
   /v1/cluster:
     get:
       tags:
@@ -4926,6 +5428,10 @@ paths:
                   streams: 2
                   under_replicated: 0
                   under_replicated_seconds: 0
+                  disk: ok
+                  streams_to_copy: 0
+                  clock_ahead_seconds: 0
+                  damaged: false
         '401':
           $ref: '#/components/responses/401_unauthenticated'
         '403':
@@ -5315,6 +5821,131 @@ components:
           type: string
           format: date-time
           description: 'When it ends; absent: never.'
+    Backlog:
+      type: object
+      description: What waits in a queue, topic or subscription, as its dispatcher last told the node that answers.
+      required:
+      - kind
+      - name
+      - owner
+      - paused
+      - ready
+      - leased
+      - delayed
+      - dead
+      - dead_letters
+      - bytes
+      - oldest_age_seconds
+      - receivers_waiting
+      - replicas_behind
+      - in_per_second
+      - out_per_second
+      properties:
+        kind:
+          type: string
+          description: '`queue`, `topic` or `subscription`; more may come.'
+        name:
+          type: string
+          description: Its name; `topic/subscription` for a subscription.
+        owner:
+          type: string
+          description: Its owner, or the creator of a subscription.
+        paused:
+          type: boolean
+          description: Whether receives find nothing, by its settings.
+        ready:
+          type: integer
+          format: int64
+          description: Messages that wait to be received.
+        leased:
+          type: integer
+          format: int64
+          description: Messages under a running lease.
+        delayed:
+          type: integer
+          format: int64
+          description: Messages that are not due yet.
+        dead:
+          type: integer
+          format: int64
+          description: Messages that died here and stay here.
+        dead_letters:
+          type: integer
+          format: int64
+          description: As `dead`; but all its messages if it is the `dead_letter` queue of another.
+        bytes:
+          type: integer
+          format: int64
+          description: Bytes of all its messages, as kept.
+        oldest_age_seconds:
+          type: integer
+          format: int64
+          description: 'Seconds since the oldest message was sent that is ready or leased; 0: there is none.'
+        receivers_waiting:
+          type: integer
+          format: int64
+          description: Receivers that wait for messages.
+        replicas_behind:
+          type: integer
+          format: int64
+          description: Replicas that are away or behind.
+        in_per_second:
+          type: number
+          format: double
+          description: Messages that were stored, per second, over the last 10 to 20 seconds.
+        out_per_second:
+          type: number
+          format: double
+          description: Messages that were settled, expired, moved or purged, per second, over that time.
+        age_ms:
+          type: integer
+          format: int64
+          description: |-
+            How old these counts are. Absent: no node has counted it, and it is shown as empty. Nodes count what was used
+            since they started, and soon after a start all that has messages.
+    BacklogKind:
+      type: string
+      description: What a row of backlogs stands for.
+      enum:
+      - queue
+      - topic
+      - subscription
+    BacklogPage:
+      type: object
+      description: A page of backlogs.
+      required:
+      - items
+      - total_count
+      - age_ms
+      properties:
+        items:
+          type: array
+          description: The items, in order.
+          items:
+            $ref: '#/components/schemas/Backlog'
+        next_cursor:
+          type: string
+          description: Asks for the next page as `cursor`; absent on the last one.
+        total_count:
+          type: integer
+          format: int64
+          description: Items on all pages.
+        age_ms:
+          type: integer
+          format: int64
+          description: How long ago the node asked the members for their counts.
+    BacklogSort:
+      type: string
+      description: The order of backlogs. Names ascend; numbers descend, and equal ones go by name.
+      enum:
+      - name
+      - ready
+      - leased
+      - delayed
+      - dead
+      - dead_letters
+      - bytes
+      - oldest_age
     BrowsedMessage:
       type: object
       description: A message that was looked at; nothing about it has changed.
@@ -5542,6 +6173,22 @@ components:
           type: string
           format: date-time
           description: When.
+    History:
+      type: object
+      description: The counts of the last hour, or since the node started that answers.
+      required:
+      - step_seconds
+      - samples
+      properties:
+        step_seconds:
+          type: integer
+          format: int64
+          description: Seconds from one sample to the next.
+        samples:
+          type: array
+          description: The samples, the oldest first.
+          items:
+            $ref: '#/components/schemas/Sample'
     LayoutChange:
       type: object
       description: A change of the layout.
@@ -5786,6 +6433,10 @@ components:
       - streams
       - under_replicated
       - under_replicated_seconds
+      - disk
+      - streams_to_copy
+      - clock_ahead_seconds
+      - damaged
       properties:
         node:
           type: string
@@ -5822,6 +6473,20 @@ components:
           type: integer
           format: int64
           description: For how many seconds that is so of the oldest of these.
+        disk:
+          type: string
+          description: '`ok`; `low`: its disk will be full soon; `full`: it stores nothing that is sent. More may come.'
+        streams_to_copy:
+          type: integer
+          format: int32
+          description: Queues and topics that it has to keep by the last change of the layout, and has not copied yet.
+        clock_ahead_seconds:
+          type: integer
+          format: int64
+          description: 'How far its clock is ahead of the cluster''s; below 0: behind. Small differences are 0.'
+        damaged:
+          type: boolean
+          description: Whether damage was found on its disk; its log says what is damaged.
     MessageInclude:
       type: string
       description: What else a list of messages shall show.
@@ -5849,6 +6514,33 @@ components:
       - leased
       - delayed
       - dead
+    MoveRequest:
+      type: object
+      description: Which messages go into which other queue.
+      required:
+      - to
+      properties:
+        to:
+          type: string
+          description: Another queue of the same owner.
+          minLength: 1
+          maxLength: 128
+          pattern: ^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$
+        max_messages:
+          type: integer
+          format: int32
+          description: 'Messages at most, the oldest first. Default: 100.'
+          minimum: 1
+          maximum: 1000
+        message_ids:
+          type: array
+          description: Only these messages, instead of the oldest.
+          items:
+            type: string
+          minItems: 1
+          maxItems: 100
+          uniqueItems: true
+      additionalProperties: false
     Ordering:
       type: string
       description: In which order messages are received.
@@ -6381,7 +7073,7 @@ components:
       additionalProperties: false
     RedriveResult:
       type: object
-      description: What a redrive has done.
+      description: What a redrive or a move has done.
       required:
       - moved_count
       - remaining_count
@@ -6390,11 +7082,11 @@ components:
         moved_count:
           type: integer
           format: int64
-          description: Messages that are ready again.
+          description: Messages that were brought back or moved.
         remaining_count:
           type: integer
           format: int64
-          description: 'Dead letters that are left: repeat until it is 0.'
+          description: 'Messages that are left to move: repeat until it is 0.'
         skipped_count:
           type: integer
           format: int64
@@ -6548,6 +7240,56 @@ components:
       description: What a user may be beside a user.
       enum:
       - admin
+    Sample:
+      type: object
+      description: What some queues and subscriptions held at a time, and how fast that changed just before.
+      required:
+      - at
+      - ready
+      - leased
+      - delayed
+      - dead
+      - bytes
+      - oldest_age_seconds
+      - in_per_second
+      - out_per_second
+      properties:
+        at:
+          type: string
+          format: date-time
+          description: The time.
+        ready:
+          type: integer
+          format: int64
+          description: Messages that waited to be received.
+        leased:
+          type: integer
+          format: int64
+          description: Messages under a running lease.
+        delayed:
+          type: integer
+          format: int64
+          description: Messages that were not due yet.
+        dead:
+          type: integer
+          format: int64
+          description: Dead messages that stay where they died.
+        bytes:
+          type: integer
+          format: int64
+          description: Bytes of all of them, as kept.
+        oldest_age_seconds:
+          type: integer
+          format: int64
+          description: 'Seconds since the oldest was sent that was ready or leased; 0: there was none.'
+        in_per_second:
+          type: number
+          format: double
+          description: Messages that were stored, per second. A published message counts once for each subscription.
+        out_per_second:
+          type: number
+          format: double
+          description: Messages that were settled, expired, moved or purged, per second.
     SendRequest:
       type: object
       description: Messages to send, 1 to 100.
@@ -7084,6 +7826,41 @@ components:
           description: What it keeps; in lists only when asked for.
           allOf:
           - $ref: '#/components/schemas/TopicStats'
+    TrialRequest:
+      type: object
+      description: A message as filters see it, and a filter to try it against.
+      properties:
+        routing_key:
+          type: string
+          description: 'The message''s routing key. Default: none.'
+          minLength: 1
+          maxLength: 255
+          pattern: ^[^.]+(\.[^.]+)*$
+        attributes:
+          type: object
+          description: 'The message''s attributes. Default: none.'
+          additionalProperties:
+            type: string
+          maxProperties: 32
+        filter:
+          description: A filter that no subscription needs to have yet.
+          allOf:
+          - $ref: '#/components/schemas/SubscriptionFilter'
+      additionalProperties: false
+    TrialResult:
+      type: object
+      description: The filters that the message of a trial passes.
+      required:
+      - subscriptions
+      properties:
+        subscriptions:
+          type: array
+          description: The subscriptions that would get the message, of those that you may see.
+          items:
+            type: string
+        filter_matches:
+          type: boolean
+          description: Whether the message passes the request's `filter`; absent without one.
     UserPage:
       type: object
       description: Users, by name.

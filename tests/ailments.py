@@ -227,6 +227,36 @@ def a_killed_node_is_one_warning_at_each_other_and_shows_in_the_metrics(binary, 
 
 
 @case
+def every_node_counts_each_message_once_also_after_a_kill_and_a_restart(binary, folder):
+    nodes = first, second, third = cluster(binary, folder)
+    names = [f"q{n}" for n in range(12)]
+    eventually("each node has asked the others", lambda: all(len(node.must(200, "GET", "/v1/history")["samples"]) > 1 for node in nodes))
+    for count, name in enumerate(names, 1):
+        first.must(201, "PUT", f"/v1/queues/{name}", {})
+        second.send(count, queue=name)
+    table = lambda node: [(it["name"], it["ready"]) for it in node.must(200, "GET", "/v1/backlogs?sort=ready&limit=12")["items"]]
+    wanted = [(name, count) for count, name in enumerate(names, 1)][::-1]
+    eventually("each node has all counts", lambda: all(table(node) == wanted for node in nodes))
+    with contextlib.closing(third.client()) as client:
+        client.request("GET", "/v1/events", None, {"authorization": third.alice})
+        events = client.getresponse()
+        same((events.readline(), json.loads(events.readline()[5:])["ready"]), (b"event: counts\n", 78))
+        third.stop()
+        assert b'event: closing\ndata: {"reason":"stopping"}' in events.read()
+    third.start()
+    eventually("the restarted node has all counts", lambda: table(third) == wanted)
+    second.stop(signal.SIGKILL)
+    for name in names:
+        first.send(1, queue=name)
+    eventually("the others have taken over", lambda: table(first) == [(name, count + 1) for name, count in wanted])
+    samples = lambda: first.must(200, "GET", "/v1/history")["samples"]
+    eventually("the history has it", lambda: samples()[-1]["ready"] == 90)
+    # Messages that come just before a replica takes over may be missing in the rates. None is there twice.
+    arrived = round(10 * sum(sample["in_per_second"] for sample in samples()))
+    assert 78 <= arrived <= 90, arrived
+
+
+@case
 def queues_are_in_the_metrics_of_those_who_may_see_them_and_bounded(binary, folder):
     node = Node(binary, folder).start().with_queue()
     bob = node.user("bob")
@@ -282,16 +312,27 @@ def a_node_runs_as_any_user_on_a_groups_volume_and_a_read_only_root(binary, fold
 
 
 @case
-def logins_at_once_under_load_fit_into_256_mb(binary, folder):
-    node = Node(binary, folder).start().with_queue()
+def logins_at_once_beside_greedy_senders_fit_into_a_container_of_256_mb(binary, folder):
+    # The node reads its limit where Linux tells it. Nothing enforces the limit here: the peak is checked instead.
+    mounts = 'mount -t tmpfs tmpfs /sys/fs/cgroup && echo 256000000 >/sys/fs/cgroup/memory.max && exec "$@"'
+    node = Node(binary, folder).start(before=[shutil.which("unshare"), "--mount", "sh", "-c", mounts, "-"]).with_queue()
     log_in = lambda _: node.call("POST", "/v1/sessions", {"username": "alice", "password": PASSWORD})[0]
-    with ThreadPoolExecutor(10) as pool:
-        sends = [pool.submit(lambda: [node.send(100, "x" * 1000) for _ in range(150)]) for _ in range(2)]
+    post = lambda path, body: node.call("POST", f"/v1/queues/q/{path}", body, by=node.alice)[0]
+    with ThreadPoolExecutor(40) as pool:
+        send = lambda: [post("messages", {"messages": [{"body": "x" * 10_000}] * 100}) for _ in range(12)]
+        receive = lambda: [post("leases", {"max_messages": 100, "auto_ack": True}) for _ in range(25)]
+        load = [pool.submit(work) for work in [send] * 24 + [receive] * 4]
         same(list(pool.map(log_in, range(16))), [201] * 16)
-        [done.result() for done in sends]
+        answers = collections.Counter(status for done in load for status in done.result())
+    assert {200, 201} <= set(answers) <= {200, 201, 503}, answers
+    same(post("messages", {"messages": [{"body": "x" * 40_000}] * 100}), 413)
+    # A page of large messages has to fit into the user's smaller share, too.
+    node.must(200, "DELETE", "/v1/queues/q/messages")
+    [node.send(1, "x" * 1_000_000) for _ in range(10)]
+    assert node.must(200, "GET", "/v1/queues/q/messages?include=body")["items"] and node.receive(max_messages=100)
     with open(f"/proc/{node.process.pid}/status") as status:
         peak = int(re.search(r"VmHWM:\s*(\d+)", status.read())[1]) * 1024
-    print(f"  the node took {peak / 1e6:.0f} MB at most")
+    print(f"  the node took {peak / 1e6:.0f} MB at most; answers: {dict(answers)}")
     assert peak < 256e6
 
 

@@ -246,7 +246,8 @@ def unfit(document, schema, value, where="$"):
         return [f"{where} is null"]
     if "enum" in schema and value not in schema["enum"]:
         return [f"{where} is none of {schema['enum']}"]
-    kinds = {"object": dict, "array": list, "string": str, "boolean": bool, "integer": int}
+    kinds = {"object": dict, "array": list, "string": str, "boolean": bool, "integer": int,
+             "number": (int, float)}
     kind = kinds.get(schema.get("type"))
     if kind and (not isinstance(value, kind) or (kind is int and isinstance(value, bool))):
         return [f"{where} is no {schema['type']}"]
@@ -605,7 +606,7 @@ def parameters(client, auth):
             client.problem("validation", method, at + query, value, auth, field=field,
                            headers=headers)
 
-        if not path.endswith("/stream"):
+        if not operation.id.startswith("stream_"):
             refused("?nonsense=1", "query.nonsense")
         for parameter in operation.parameters:
             name, schema = parameter["name"], resolve(client.document, parameter["schema"])
@@ -684,7 +685,7 @@ def scopes(client, alice):
     key = bearer(made["secret"])
     if (made["scopes"], made["limited"]) != (["browse"], True):
         differs(f"a key with the scope browse says {made}")
-    browsing = ("get_queue", "browse_messages", "get_message")
+    browsing = ("get_queue", "browse_messages", "get_message", "get_queue_history")
     for operation in client.operations:
         if operation.secured and operation.may("forbidden") and operation.id not in browsing:
             value = operation.example

@@ -29,7 +29,7 @@ import problems
 from problems import PHRASE, PORT, Client, Node, Operation, basic
 
 ADMIN = "zoe"
-STREAMS = ["stream_messages", "stream_subscription_messages"]
+STREAMS = ["stream_messages", "stream_subscription_messages", "stream_events"]
 
 # Why a request that fits its schemas may be refused all the same: what schemas of this version
 # cannot say, or what depends on what there is. By what the answer says.

@@ -31,7 +31,7 @@ const LAYERS: &[&[&str]] = &[
 /// Modules inside a layer, lowest first: each may use only those before it.
 const ROOMS: &[(&str, &[&str])] = &[
     ("replication", &["replica", "quorum", "repair", "operations", "maintenance", "server"]),
-    ("broker", &["records", "access", "objects", "messages", "cluster"]),
+    ("broker", &["records", "access", "objects", "messages", "cluster", "backlogs"]),
 ];
 
 /// Crates that only the named modules may use.

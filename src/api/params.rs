@@ -2,6 +2,7 @@
 //! names the parameter, never a framework's text.
 
 use super::context::Here;
+use super::dto::backlogs::{BacklogKind, BacklogSort};
 use super::dto::browse::{MessageInclude, MessageState};
 use super::dto::messages::Durability;
 use super::dto::queues::{DeletionMode, QueueInclude};
@@ -338,6 +339,9 @@ text_values! {
     /// What names begin with.
     Prefix, |text| text.is_empty() || QueueName::parse(text).is_ok(), "no name begins so",
         text("^([A-Za-z0-9][A-Za-z0-9._-]{0,127})?$", 0, 128);
+    /// A part of a name.
+    Search, |text| text.len() <= 257 && text.bytes().all(|b| b.is_ascii_graphic() || b == b' '),
+        "names have at most 257 characters, all of them ASCII", text("^[ -~]*$", 0, 257);
     /// A user's name, or `me`.
     Owner, |text| QueueName::parse(text).is_ok(), "a user's name, or me",
         text(NAME_PATTERN, 1, 128);
@@ -365,6 +369,8 @@ macro_rules! enum_values {
     )*};
 }
 enum_values!(
+    BacklogKind,
+    BacklogSort,
     Durability,
     DeletionMode,
     TopicDeletionMode,

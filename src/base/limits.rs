@@ -300,6 +300,10 @@ pub const LOG_VARIANTS_MAX: usize = 256;
 /// Queues and subscriptions that one answer of `/metrics` names: those with the most messages. Metric
 /// `tertulia_queues_left_out`.
 pub const METRICS_QUEUES_MAX: usize = 200;
+/// Queues and subscriptions whose counts one node tells the others: those with the most messages.
+pub const CENSUS_READERS_MAX: usize = 20_000;
+/// How long a node has to tell its counts.
+pub const CENSUS_TIME: Duration = Duration::from_millis(1_500);
 /// Time for which a member that is told to end is not ready and still answers, so that a load balancer turns away
 /// from it first. Setting `shutdown.notice_seconds`.
 pub const NOTICE_TIME: Duration = Duration::from_secs(2);

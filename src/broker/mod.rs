@@ -8,6 +8,7 @@
 
 pub mod access;
 mod audit;
+pub mod backlogs;
 pub mod cluster;
 pub mod cursors;
 #[cfg(test)]
@@ -55,6 +56,7 @@ use crate::replication::Replication;
 use crate::security::{Keys, Passwords, ReceiptSealer};
 use crate::telemetry::roster::Roster;
 use access::Access;
+use backlogs::Backlogs;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cluster::{ClusterControl, ClusterParts};
@@ -120,6 +122,8 @@ pub struct Broker {
     pub messages: Arc<Messaging>,
     /// Members and the layout.
     pub cluster: Arc<ClusterControl>,
+    /// What waits where, now and over the last hour.
+    pub backlogs: Arc<Backlogs>,
     /// The memory that clients make this node hold.
     pub memory: Memory,
 }
@@ -134,6 +138,7 @@ impl Broker {
         let memory = parts.memory.clone();
         let messages = Arc::new(Messaging::new(parts, &records, &access, &objects, &memory));
         let cluster = Arc::new(ClusterControl::new(parts, &access));
+        let backlogs = Arc::new(Backlogs::new(parts, &access, &objects, &cluster));
         Self {
             #[cfg(test)]
             records,
@@ -141,6 +146,7 @@ impl Broker {
             objects,
             messages,
             cluster,
+            backlogs,
             memory,
         }
     }

@@ -156,6 +156,7 @@ fn employ(work: impl Fn(Task), broker: &Arc<Broker>, registers: &Arc<Registers>,
     work(Box::pin(
         broker.messages.clone().run_upkeep(roster.enter("expiry, dead letters and links")),
     ));
+    work(Box::pin(broker.backlogs.clone().run(roster.enter("counts of all queues"))));
     work(Box::pin(sweep(broker.clone(), roster.enter("ended sessions and keys"))));
     work(Box::pin(forget_names(registers.clone(), roster.enter("free names"))));
 }
@@ -169,6 +170,7 @@ fn broker_settings(settings: &Settings) -> BrokerSettings {
 
 fn passwords(parts: &Parts) -> Passwords {
     Passwords::new(parts.password_cost_log2, parts.spawn.clone(), parts.rng.clone())
+        .at_once(parts.memory.hashes_at_once)
 }
 
 /// What the broker may tell of the cluster.
@@ -379,6 +381,10 @@ async fn forget_names(registers: Arc<Registers>, worker: Worker) {
 
 /// What the node answers requests with.
 pub(super) fn api(node: &Node, parts: &Parts, settings: &Settings) -> App {
+    let max_body_bytes = settings.http.max_body_bytes.min(parts.memory.body_bytes_max());
+    if max_body_bytes < settings.http.max_body_bytes {
+        tracing::info!(max_body_bytes, "the container's memory limit lowers http.max_body_bytes");
+    }
     let api = Api {
         broker: node.broker.clone(),
         node: node.id,
@@ -387,7 +393,7 @@ pub(super) fn api(node: &Node, parts: &Parts, settings: &Settings) -> App {
         metrics_access: settings.http.metrics,
         rng: parts.rng.clone(),
         clock: parts.clock.clone(),
-        max_body_bytes: settings.http.max_body_bytes,
+        max_body_bytes,
         cors_origins: settings.http.cors_origins.clone(),
         trusted_proxies: settings.http.trusted_proxies.clone(),
         spawn: parts.spawn.clone(),

@@ -105,6 +105,7 @@ impl Operations {
             Forwarded::Kept(target) => {
                 Forwardee::Kept(self.kept_here(&self.targeted(target, deadline).await?).await?)
             }
+            Forwarded::Census => Forwardee::Census(self.count_dispatched().await),
             Forwarded::Adopt(target, reader, filter) => {
                 let stream = self.targeted(target, deadline).await?;
                 Forwardee::Adopted(self.adopt_kept(&stream, reader, &filter).await?)

@@ -114,6 +114,9 @@ async fn by_hand(walk: &Journey, bob: &As, queue: &str) {
     walk.go("purge", ("DELETE", &messages), bob, Value::Null, 200).await;
     let redrives = format!("{queue}/redrives");
     walk.go("redrive", ("POST", &redrives), bob, json!({}), 200).await;
+    walk.go("parked", ("PUT", "/v1/queues/parked"), bob, json!({}), 201).await;
+    walk.go("move", ("POST", &format!("{queue}/moves")), bob, json!({ "to": "parked" }), 200).await;
+    walk.go("parked-gone", ("DELETE", "/v1/queues/parked"), bob, Value::Null, 204).await;
 }
 
 async fn root(walk: &Journey) {

@@ -233,6 +233,9 @@ impl World {
                 let sent = self.must("POST", &messages, &self.callers["owner"], later).await;
                 path = path.replace("{message_id}", sent["results"][0]["id"].as_str().unwrap());
             }
+            if operation.id == "move_messages" {
+                body = json!({ "to": self.queue().await });
+            }
             if operation.id == "settle_messages" {
                 body = json!({ "ack": [self.receipt(&queue).await] });
             }

@@ -124,6 +124,8 @@ fn the_document_and_the_checks_agree_on_every_bound() {
     check::<messages::OutgoingMessage>(&json!({ "body_base64": "" }));
     check::<messages::ReceiveRequest>(&json!({}));
     check::<browse::RedriveRequest>(&json!({ "message_ids": ["a"] }));
+    check::<browse::MoveRequest>(&json!({ "to": "a", "message_ids": ["a"] }));
+    check::<subscriptions::TrialRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
     check::<settlements::LeaseExtension>(&json!({ "lease_seconds": 1 }));
     check::<settlements::ReleaseRequest>(&json!({ "outcome": "failed" }));
@@ -142,5 +144,5 @@ fn the_document_and_the_checks_agree_on_every_bound() {
 #[test]
 fn every_bounded_type_is_in_the_list() {
     // `SettlementRequest` has rules across items, tested beside `payload`.
-    assert_eq!(bounds().len(), 21);
+    assert_eq!(bounds().len(), 23);
 }

@@ -192,12 +192,42 @@ impl From<RedriveRequest> for Letters {
     }
 }
 
-/// What a redrive has done.
+/// Which messages go into which other queue.
+#[derive(Debug, Object, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MoveRequest {
+    /// Another queue of the same owner.
+    pub to: String,
+    /// Messages at most, the oldest first. Default: 100.
+    #[serde(default, deserialize_with = "present")]
+    pub max_messages: Option<i32>,
+    /// Only these messages, instead of the oldest.
+    #[serde(default, deserialize_with = "present_list::<_, _, IDS_MAX>")]
+    pub message_ids: Option<Vec<String>>,
+}
+
+impl Validate for MoveRequest {
+    const BOUNDS: &'static [Bound] = &[
+        bound("to", Constraint::Queue),
+        bound("max_messages", Constraint::Number(1, limits::REDRIVE_BATCH_MAX as i64)),
+        bound("message_ids", Constraint::Distinct(1, IDS_MAX)),
+    ];
+
+    fn validate(&self, faults: &mut Faults) {
+        faults.text::<Self>("to", Some(&self.to));
+        faults.number::<Self>("max_messages", self.max_messages);
+        if let Some(ids) = &self.message_ids {
+            faults.distinct::<Self>("message_ids", ids);
+        }
+    }
+}
+
+/// What a redrive or a move has done.
 #[derive(Debug, Object, Serialize)]
 pub struct RedriveResult {
-    /// Messages that are ready again.
+    /// Messages that were brought back or moved.
     pub moved_count: i64,
-    /// Dead letters that are left: repeat until it is 0.
+    /// Messages that are left to move: repeat until it is 0.
     pub remaining_count: i64,
     /// Dead letters that stay, because they are leased, the queue or subscription in which they died is
     /// gone, or you may not send there; and named messages that are no dead letters.

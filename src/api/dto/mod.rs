@@ -2,6 +2,7 @@
 //! (`BOUNDS`), which both the check and the document use, so that they cannot disagree.
 
 pub mod api_keys;
+pub mod backlogs;
 pub mod browse;
 pub mod grants;
 pub mod layout;
@@ -53,6 +54,8 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         of::<messages::OutgoingMessage>(),
         of::<messages::ReceiveRequest>(),
         of::<browse::RedriveRequest>(),
+        of::<browse::MoveRequest>(),
+        of::<subscriptions::TrialRequest>(),
         of::<browse::RescheduleRequest>(),
         of::<settlements::LeaseExtension>(),
         of::<settlements::ReleaseRequest>(),

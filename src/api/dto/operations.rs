@@ -67,6 +67,14 @@ pub struct MemberView {
     pub under_replicated: i32,
     /// For how many seconds that is so of the oldest of these.
     pub under_replicated_seconds: i64,
+    /// `ok`; `low`: its disk will be full soon; `full`: it stores nothing that is sent. More may come.
+    pub disk: String,
+    /// Queues and topics that it has to keep by the last change of the layout, and has not copied yet.
+    pub streams_to_copy: i32,
+    /// How far its clock is ahead of the cluster's; below 0: behind. Small differences are 0.
+    pub clock_ahead_seconds: i64,
+    /// Whether damage was found on its disk; its log says what is damaged.
+    pub damaged: bool,
 }
 
 impl From<cluster::ClusterState> for ClusterView {
@@ -97,6 +105,12 @@ impl From<cluster::NodeState> for MemberView {
             cluster::NodeRole::Learner => "learner",
             cluster::NodeRole::Gateway => "gateway",
         };
+        let ailments = state.ailments;
+        let disk = match (ailments.is_disk_full, ailments.is_disk_low) {
+            (true, _) => "full",
+            (false, true) => "low",
+            (false, false) => "ok",
+        };
         let count = |streams| i32::try_from(streams).unwrap_or(i32::MAX);
         Self {
             node: state.node.to_string(),
@@ -109,6 +123,12 @@ impl From<cluster::NodeState> for MemberView {
             under_replicated: count(state.lacking.streams),
             under_replicated_seconds: i64::try_from(state.lacking.oldest.as_secs())
                 .unwrap_or(i64::MAX),
+            disk: disk.to_owned(),
+            streams_to_copy: count(ailments.streams_to_copy),
+            clock_ahead_seconds: ailments.seconds_ahead,
+            damaged: ailments.had_damaged_metadata
+                || ailments.damaged_streams > 0
+                || ailments.damaged_messages > 0,
         }
     }
 }

@@ -6,6 +6,7 @@ use super::scalars::Time;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use crate::base::limits;
+use crate::broker::objects::subscriptions::trial::Trial;
 use crate::broker::{self, Broker, Entry, SubscriptionChange};
 use crate::message::envelope::is_attribute_key;
 use crate::protocol::record::{self, Subscription};
@@ -113,6 +114,61 @@ impl Validate for SubscriptionFilter {
         faults.text::<Self>("routing_key", self.routing_key.as_deref());
         faults.map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
     }
+}
+
+/// A message as filters see it, and a filter to try it against.
+#[derive(Debug, Object, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TrialRequest {
+    /// The message's routing key. Default: none.
+    #[serde(default, deserialize_with = "present")]
+    pub routing_key: Option<String>,
+    /// The message's attributes. Default: none.
+    #[serde(
+        default,
+        deserialize_with = "super::objects::present_texts::<_, { limits::ATTRIBUTES_MAX }>"
+    )]
+    pub attributes: Option<BTreeMap<String, String>>,
+    /// A filter that no subscription needs to have yet.
+    #[serde(default, deserialize_with = "present_object")]
+    pub filter: Option<SubscriptionFilter>,
+}
+
+impl Validate for TrialRequest {
+    const MAY_BE_ABSENT: bool = true;
+    const BOUNDS: &'static [Bound] = &[
+        bound("routing_key", Constraint::Words(limits::ROUTING_KEY_CHARS_MAX)),
+        bound(
+            "attributes",
+            Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
+        ),
+    ];
+
+    fn validate(&self, faults: &mut Faults) {
+        faults.text::<Self>("routing_key", self.routing_key.as_deref());
+        faults.map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
+        faults.inside("filter", self.filter.as_ref());
+    }
+}
+
+impl From<TrialRequest> for Trial {
+    fn from(TrialRequest { routing_key, attributes, filter }: TrialRequest) -> Self {
+        Self {
+            routing_key,
+            attributes: attributes.unwrap_or_default(),
+            filter: filter.map(Into::into),
+        }
+    }
+}
+
+/// The filters that the message of a trial passes.
+#[derive(Debug, Object, Serialize)]
+pub struct TrialResult {
+    /// The subscriptions that would get the message, of those that you may see.
+    pub subscriptions: Vec<String>,
+    /// Whether the message passes the request's `filter`; absent without one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter_matches: Option<bool>,
 }
 
 /// Where a subscription begins.

@@ -142,7 +142,7 @@ fn message_event(message: &ReceivedMessage) -> String {
     event
 }
 
-fn closing_event(end: End) -> String {
+pub(super) fn closing_event(end: End) -> String {
     let reason = match end {
         End::Stopping | End::Cancelled => "stopping".to_owned(),
         End::Refused(refusal) => Problem::from(refusal).code,

@@ -2,6 +2,7 @@
 //! decides what a consumer may have, and what becomes of what it leaves.
 
 pub mod event_stream;
+pub mod events;
 mod frames;
 mod groups;
 mod handshake;

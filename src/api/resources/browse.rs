@@ -1,11 +1,11 @@
-//! Messages by hand: look at one, delete it, redrive. What shares its path with sends is there.
+//! Messages by hand: look at one, delete it, redrive, move. What shares its path with sends is there.
 
 use super::settlements::end_lease;
 use crate::api::auth::Auth;
 use crate::api::body::{Empty, JsonBody, JsonResponse};
 use crate::api::dto::browse::{
-    BrowsedMessage, MessageInclude, MessagePage, RedriveRequest, RedriveResult, RescheduleRequest,
-    RescheduleResult,
+    BrowsedMessage, MessageInclude, MessagePage, MoveRequest, RedriveRequest, RedriveResult,
+    RescheduleRequest, RescheduleResult,
 };
 use crate::api::dto::scalars::Time;
 use crate::api::dto::settlements::ReleaseRequest;
@@ -15,7 +15,7 @@ use crate::broker::messages::browse;
 use crate::broker::{Page, Source};
 use poem_openapi::OpenApi;
 
-/// The handlers of `/queues/{queue}/messages/{message_id}` and `/queues/{queue}/redrives`.
+/// The handlers of `/queues/{queue}/messages/{message_id}`, `…/redrives` and `…/moves`.
 pub struct Browsing;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -109,6 +109,22 @@ impl Browsing {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         let redriving = Box::pin(broker.messages.redrive(&auth.caller, source, body.0.into()));
         Ok(JsonResponse::ok(redriving.await?.into()))
+    }
+
+    /// Move messages into another queue
+    #[oai(path = "/queues/:queue/moves", method = "post", operation_id = "move_messages")]
+    async fn move_messages(
+        &self,
+        auth: Auth,
+        /// The queue's name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<MoveRequest>,
+    ) -> Result<JsonResponse<RedriveResult>, Problem> {
+        let MoveRequest { to, max_messages, message_ids } = body.0;
+        let chosen = RedriveRequest { max_messages, message_ids }.into();
+        let moving =
+            auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), chosen);
+        Ok(JsonResponse::ok(Box::pin(moving).await?.into()))
     }
 }
 

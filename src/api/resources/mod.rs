@@ -2,6 +2,7 @@
 //! body's type; rules of the product live in the broker.
 
 pub mod api_keys;
+pub mod backlogs;
 pub mod browse;
 pub mod grants;
 pub mod messages;
@@ -15,6 +16,7 @@ pub mod topics;
 pub mod users;
 
 use super::push::event_stream::Streams;
+use super::push::events::Events;
 
 /// All handlers, as one description of the API.
 pub type Resources = (
@@ -31,6 +33,8 @@ pub type Resources = (
     topics::TopicGrantRoutes,
     subscriptions::Subscriptions,
     topic_messages::TopicMessages,
+    backlogs::BacklogRoutes,
+    Events,
     operations::OperationRoutes,
 );
 
@@ -49,5 +53,7 @@ pub const RESOURCES: Resources = (
     topics::TopicGrantRoutes,
     subscriptions::Subscriptions,
     topic_messages::TopicMessages,
+    backlogs::BacklogRoutes,
+    Events,
     operations::OperationRoutes,
 );

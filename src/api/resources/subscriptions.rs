@@ -2,7 +2,9 @@
 
 use crate::api::auth::Auth;
 use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::subscriptions::{SubscriptionConfig, SubscriptionPage, SubscriptionView};
+use crate::api::dto::subscriptions::{
+    SubscriptionConfig, SubscriptionPage, SubscriptionView, TrialRequest, TrialResult,
+};
 use crate::api::params::{Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment};
 use crate::api::problem::Problem;
 use crate::broker::Entry;
@@ -14,6 +16,21 @@ pub struct Subscriptions;
 
 #[OpenApi(prefix_path = "/v1")]
 impl Subscriptions {
+    /// Try a message against filters
+    #[oai(path = "/topics/:topic/trials", method = "post", operation_id = "try_filters")]
+    async fn try_filters(
+        &self,
+        auth: Auth,
+        /// The topic's name.
+        topic: Path<TopicSegment>,
+        body: JsonBody<TrialRequest>,
+    ) -> Result<JsonResponse<TrialResult>, Problem> {
+        let (objects, trial) = (&auth.app.broker.objects, body.0.into());
+        let (subscriptions, filter_matches) =
+            objects.try_filters(&auth.caller, &topic.0.0, &trial).await?;
+        Ok(JsonResponse::ok(TrialResult { subscriptions, filter_matches }))
+    }
+
     /// Subscribe to a topic, or compare the subscription with what you want
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription",

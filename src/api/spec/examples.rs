@@ -32,6 +32,10 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "put_subscription" => r#"{"filter": {"routing_key": "sports.#"}}"#,
         "update_subscription" => r#"{"lease_seconds": 60}"#,
         "redrive_queue" | "redrive_subscription" => r#"{"max_messages": 100}"#,
+        "move_messages" => r#"{"to": "parked", "max_messages": 100}"#,
+        "try_filters" => {
+            r#"{"routing_key": "sports.football", "filter": {"routing_key": "*.football"}}"#
+        }
         "reschedule_message" => r#"{"delay_seconds": 60}"#,
         "send_messages" => {
             r#"{"messages": [{"body": "hello", "attributes": {"kind": "greeting"}}]}"#
@@ -149,7 +153,16 @@ const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4
     "version": "0.1.0", "layout_version": 1, "healthy": true, "problems": [],
     "members": [{"node": "5f0c1d2e3a4b5c6d", "address": "broker1.example.com:7420",
     "zone": "hall-1", "state": "alive", "role": "member", "version": "0.1.0", "streams": 2,
-    "under_replicated": 0, "under_replicated_seconds": 0}]}"#;
+    "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "streams_to_copy": 0,
+    "clock_ahead_seconds": 0, "damaged": false}]}"#;
+
+const BACKLOGS: &str = r#"{"items": [{"kind": "queue", "name": "orders", "owner": "alice",
+    "paused": false, "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "dead_letters": 0, "bytes": 312,
+    "oldest_age_seconds": 7, "receivers_waiting": 0, "replicas_behind": 0, "in_per_second": 0.1,
+    "out_per_second": 0, "age_ms": 840}], "total_count": 1, "age_ms": 840}"#;
+const HISTORY: &str = r#"{"step_seconds": 10, "samples": [{"at": "2026-01-02T03:04:12.678Z",
+    "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312, "oldest_age_seconds": 7,
+    "in_per_second": 0.1, "out_per_second": 0}]}"#;
 
 const LAYOUT: &str = r#"{"version": 1, "replicas": 3, "slots": 256,
     "members": [{"node": "5f0c1d2e3a4b5c6d", "zone": "hall-1", "weight": 1, "resting": false}]}"#;
@@ -168,6 +181,9 @@ pub fn answer(schema: &str) -> Option<String> {
     let page = |item: &str| format!(r#"{{"items": [{item}]}}"#);
     Some(match schema {
         "ClusterView" => CLUSTER.to_owned(),
+        "BacklogPage" => BACKLOGS.to_owned(),
+        "History" => HISTORY.to_owned(),
+        "TrialResult" => r#"{"subscriptions": ["sports"], "filter_matches": true}"#.to_owned(),
         "LayoutView" => LAYOUT.to_owned(),
         "LayoutChange" => LAYOUT_CHANGE.to_owned(),
         "WorkerPage" => page(WORKER),

@@ -112,7 +112,7 @@ impl Operation {
     /// Whether it answers with server-sent events.
     #[must_use]
     pub fn is_event_stream(&self) -> bool {
-        self.path.ends_with("/stream")
+        self.id.starts_with("stream_")
     }
 
     /// Every code it may answer with, by status.
@@ -168,14 +168,21 @@ impl Operation {
     /// identities and the node. What is new is not, until it is named here.
     #[must_use]
     pub fn takes_scoped_keys(&self) -> bool {
-        matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions")
+        matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "backlogs")
     }
 
     /// Whether an API key with scopes may be refused: everywhere but where credentials are not
     /// looked at, and in lists, which show less.
     fn may_refuse_scopes(&self) -> bool {
         self.needs != Needs::Nobody
-            && !matches!(self.id, "list_queues" | "list_topics" | "list_subscriptions")
+            && !matches!(
+                self.id,
+                "list_queues"
+                    | "list_topics"
+                    | "list_subscriptions"
+                    | "list_backlogs"
+                    | "get_history"
+            )
     }
 
     /// Whether it changes nothing.
@@ -200,6 +207,7 @@ pub const TAGS: &[(&str, &str)] = &[
         "Topics and who may use them: each message reaches every subscription that wants it.",
     ),
     ("subscriptions", "Named readers of a topic, each with its own place and filter."),
+    ("backlogs", "What waits where, now and over the last hour."),
     ("operations", "The node's state, for those who run it."),
 ];
 
@@ -207,7 +215,8 @@ pub const TAGS: &[(&str, &str)] = &[
 pub const DOCUMENTS: &[&str] = &[
     "/",
     "/docs/websocket",
-    "/redrive",
+    "/console/{file}",
+    "/console/vendor/{file}",
     "/openapi.json",
     "/openapi.yaml",
     "/docs",

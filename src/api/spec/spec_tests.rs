@@ -68,7 +68,7 @@ fn the_document_uses_only_what_every_generator_understands() {
         }
         let format = fields.get("format").and_then(Value::as_str).unwrap_or("int32");
         assert!(
-            ["int32", "int64", "date-time", "password"].contains(&format),
+            ["int32", "int64", "double", "date-time", "password"].contains(&format),
             "{format} at {path}"
         );
         if let Some(parts) = fields.get("allOf").and_then(Value::as_array) {
@@ -139,6 +139,7 @@ fn assert_fits(document: &Value, schema: &Value, value: &Value, at: &str) {
             assert!(value.is_string() && values.is_none_or(|v| v.contains(value)), "{at}");
         }
         "integer" => assert!(value.is_i64(), "{at}"),
+        "number" => assert!(value.is_number(), "{at}"),
         "boolean" => assert!(value.is_boolean(), "{at}"),
         other => panic!("{other} at {at}"),
     }
@@ -177,6 +178,8 @@ fn request_examples_are_accepted() {
     ok::<subscriptions::SubscriptionConfig>("put_subscription");
     ok::<subscriptions::SubscriptionConfig>("update_subscription");
     ok::<browse::RedriveRequest>("redrive_queue");
+    ok::<browse::MoveRequest>("move_messages");
+    ok::<subscriptions::TrialRequest>("try_filters");
     ok::<messages::SendRequest>("send_messages");
     ok::<messages::ReceiveRequest>("receive_messages");
     ok::<settlements::LeaseExtension>("extend_lease");

@@ -6,6 +6,7 @@ pub mod depths;
 mod end_lease;
 pub(super) mod expiry;
 pub(super) mod links;
+mod moving;
 pub mod publish;
 pub mod receipts;
 pub mod receive;
@@ -56,7 +57,6 @@ pub struct Messaging {
     waits: Shares<UserId>,
     memory: Memory,
     meters: usage::Meters,
-    depths: depths::LastDepths,
 }
 
 impl Messaging {
@@ -85,7 +85,6 @@ impl Messaging {
             waits: Shares::new(RECEIVERS_WAITING_MAX),
             memory: memory.clone(),
             meters: usage::Meters::default(),
-            depths: depths::LastDepths::default(),
         }
     }
 

@@ -6,19 +6,18 @@ use super::browse::whole;
 use super::requeue::successor;
 use super::sources::{Reading, Source};
 use super::stats::QueueStats;
-use crate::base::limits::{OPERATION_TIME, RECEIVE_BYTES_MAX, REDRIVE_BATCH_MAX};
+use crate::base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
 use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
 use crate::protocol::record::{Ending, Right};
 use crate::protocol::stream::Standing;
 use crate::replication::operations::browse::{Browse, Seen};
 use crate::replication::operations::send::Outgoing;
 use crate::replication::operations::settle::Settled;
-use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Messages of a dead-letter queue that are read and moved at once.
-const PAGE: usize = 100;
+pub(super) const PAGE: usize = 100;
 
 /// Which dead letters go back.
 #[derive(Clone, Debug)]
@@ -41,6 +40,24 @@ pub struct RedriveReport {
     pub skipped: i64,
 }
 
+impl RedriveReport {
+    /// Decides whether a call that ended so is a success.
+    pub(super) fn conclude(&mut self, ended: BrokerResult<()>) -> BrokerResult<()> {
+        match ended {
+            Err(refusal) if self.moved == 0 => return Err(refusal),
+            // The next call meets the obstacle first, and tells of it.
+            Err(_) => self.remaining = self.remaining.max(1),
+            // No majority confirmed any of them. An error stops clients that repeat the call until none
+            // remains.
+            Ok(()) if self.moved == 0 && self.remaining > 0 => {
+                return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
+            }
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+}
+
 impl Messaging {
     /// Brings dead letters back to the queue or subscription in which they died.
     ///
@@ -61,17 +78,7 @@ impl Messaging {
             }
             Letters::Named(ids) => self.redrive_named(by, source, &ids, &mut done).await,
         };
-        match ended {
-            Err(refusal) if done.moved == 0 => return Err(refusal),
-            // The next redrive meets the obstacle first, and tells of it.
-            Err(_) => done.remaining = done.remaining.max(1),
-            // No majority confirmed any of them. An error stops clients that repeat the call until none
-            // remains.
-            Ok(()) if done.moved == 0 && done.remaining > 0 => {
-                return Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown });
-            }
-            Ok(()) => {}
-        }
+        done.conclude(ended)?;
         let detail = format!("messages={}", done.moved);
         by.note("redrive", (reading.address.kind(), &reading.address.to_string()), &detail);
         Ok(done)
@@ -113,8 +120,12 @@ impl Messaging {
     ) -> BrokerResult<bool> {
         // Half of the time is left for the last page, and for the answer.
         let ends = Instant::now() + OPERATION_TIME / 2;
-        let mut browse =
-            Browse { state: None, after: None, limit: PAGE, bytes_max: RECEIVE_BYTES_MAX };
+        let mut browse = Browse {
+            state: None,
+            after: None,
+            limit: PAGE,
+            bytes_max: self.memory.page_bytes_max(),
+        };
         while from.is_queue() {
             let looking =
                 self.operations.browse(&from.stream, from.reader, browse, from.retention_ms);
@@ -180,49 +191,24 @@ impl Messaging {
                 origins.insert(&died.place, self.origin(by, from, &died.place).await?);
             }
         }
-        // Messages of one group go one after the other, so that they keep their order; all others go at once.
-        let mut lanes: BTreeMap<Result<&str, usize>, Vec<(&Seen, &Reading)>> = BTreeMap::new();
-        let mut found = 0;
+        let (mut going, mut found) = (Vec::new(), 0);
         for seen in &messages {
             let died = seen.content.died.as_ref().filter(|_| seen.standing != Standing::Leased);
             match died.and_then(|died| origins[died.place.as_str()].as_ref()) {
                 None if found <= max => done.skipped += 1,
                 None => {}
-                Some(origin) => {
+                Some(to) => {
                     if found < max {
-                        lanes
-                            .entry(seen.content.group.as_deref().ok_or(found))
-                            .or_default()
-                            .push((seen, origin));
+                        let only_for = (!to.is_queue()).then_some(to.reader);
+                        let mut message = Outgoing { only_for, ..successor(from, seen, to) };
+                        message.content.died = None;
+                        going.push((seen, to, message));
                     }
                     found += 1;
                 }
             }
         }
-        let lanes = join_all(lanes.into_values().map(|lane| self.send_in_order(from, lane))).await;
-        done.moved += lanes.iter().map(|(moved, _)| moved).sum::<i64>();
-        lanes.into_iter().try_for_each(|(_, ended)| ended).map(|()| found.saturating_sub(max))
-    }
-
-    /// Moves messages back until one meets an obstacle. Returns how many were moved, and the obstacle.
-    async fn send_in_order(
-        &self,
-        from: &Reading,
-        lane: Vec<(&Seen, &Reading)>,
-    ) -> (i64, BrokerResult<()>) {
-        let mut moved = 0;
-        for (seen, to) in lane {
-            let only_for = (!to.is_queue()).then_some(to.reader);
-            let mut message = Outgoing { only_for, ..successor(from, seen, &to.stream) };
-            message.content.died = None;
-            if let Err(refusal) =
-                Box::pin(self.requeue(from, seen, (&to.stream, &to.address), message)).await
-            {
-                return (moved, Err(refusal));
-            }
-            moved += 1;
-        }
-        (moved, Ok(()))
+        self.requeue_all(from, going, &mut done.moved).await.map(|()| found.saturating_sub(max))
     }
 
     /// The queue or subscription in which a message of the dead-letter queue `from` died; `None`: it is gone,

@@ -7,14 +7,15 @@
 use super::Messaging;
 use super::send::Due;
 use super::sources::{Reading, Source};
-use crate::broker::{Address, BrokerResult, Caller, Outcome, Refusal};
+use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
 use crate::crdt::dot::{Dot, SendKey};
 use crate::protocol::record::Right;
 use crate::protocol::stream::{MessageId, Standing};
 use crate::replication::operations::browse::Seen;
 use crate::replication::operations::send::{Outgoing, Sender, Stored};
 use crate::replication::operations::settle::Settled;
-use crate::replication::quorum::coordinator::StreamRef;
+use futures_util::future::join_all;
+use std::collections::BTreeMap;
 
 const UNKNOWN: Refusal = Refusal::NotEnoughReplicas { outcome: Outcome::Unknown };
 
@@ -65,9 +66,8 @@ impl Messaging {
                 format!("the message's time to live ends before, in {} s", ttl_ms / 1_000);
             return Err(Refusal::invalid(field, "range", message));
         }
-        let message = Outgoing { delay_ms, ttl_ms, ..successor(&reading, &seen, &reading.stream) };
-        let new =
-            self.requeue(&reading, &seen, (&reading.stream, &reading.address), message).await?;
+        let message = Outgoing { delay_ms, ttl_ms, ..successor(&reading, &seen, &reading) };
+        let new = self.requeue(&reading, &seen, &reading, message).await?;
         by.note("reschedule", ("queue", queue), &format!("message={id}"));
         // Another call may have stored the successor first, with its own time. One that is gone was due.
         let finding =
@@ -78,12 +78,47 @@ impl Messaging {
         Ok(Rescheduled { id: new.text(reading.stream.generation), ready_ms })
     }
 
+    /// Requeues messages until each group of them meets an obstacle. Messages of one group go one after the other, so
+    /// that they keep their order; all others go at once. Adds those that were moved to `moved`.
+    pub(super) async fn requeue_all(
+        &self,
+        from: &Reading,
+        all: Vec<(&Seen, &Reading, Outgoing)>,
+        moved: &mut i64,
+    ) -> BrokerResult<()> {
+        let mut lanes: BTreeMap<Result<&str, usize>, Vec<_>> = BTreeMap::new();
+        for (at, one) in all.into_iter().enumerate() {
+            lanes.entry(one.0.content.group.as_deref().ok_or(at)).or_default().push(one);
+        }
+        let lanes =
+            join_all(lanes.into_values().map(|lane| self.requeue_in_order(from, lane))).await;
+        *moved += lanes.iter().map(|(moved, _)| moved).sum::<i64>();
+        lanes.into_iter().try_for_each(|(_, ended)| ended)
+    }
+
+    /// Returns how many messages were moved before one met an obstacle, and the obstacle.
+    async fn requeue_in_order(
+        &self,
+        from: &Reading,
+        lane: Vec<(&Seen, &Reading, Outgoing)>,
+    ) -> (i64, BrokerResult<()>) {
+        let mut moved = 0;
+        for (seen, to, message) in lane {
+            let moving = self.requeue(from, seen, to, message);
+            if let Err(refusal) = Box::pin(moving).await {
+                return (moved, Err(refusal));
+            }
+            moved += 1;
+        }
+        (moved, Ok(()))
+    }
+
     /// Stores `message` in a stream, then removes the message `seen` from its queue. Returns the new name.
-    pub(super) async fn requeue(
+    async fn requeue(
         &self,
         from: &Reading,
         seen: &Seen,
-        (stream, address): (&StreamRef, &Address),
+        Reading { stream, address, .. }: &Reading,
         message: Outgoing,
     ) -> BrokerResult<MessageId> {
         let sender = Sender { id: seen.header.sender, name: seen.header.sender_name.clone() };
@@ -104,14 +139,16 @@ impl Messaging {
     }
 }
 
-/// The message that takes the place of `seen` in the stream `to`, without a delay or a time to live.
-pub(super) fn successor(from: &Reading, seen: &Seen, to: &StreamRef) -> Outgoing {
+/// The message that takes the place of `seen` in `to`, without a delay or a time to live.
+pub(super) fn successor(from: &Reading, seen: &Seen, to: &Reading) -> Outgoing {
     // A keyed message's name may have belonged to an earlier message; the time of the send tells them apart.
     let old = format!(
         "{}/{}",
         MessageId::of(seen.place).text(from.stream.generation),
         seen.header.sent_ms
     );
-    let named = Dot::keyed(to.generation, seen.header.sender, SendKey::Successor(&old));
+    let named = Dot::keyed(to.stream.generation, seen.header.sender, SendKey::Successor(&old));
+    // A purge may have taken the successor that a failed move stored. Its key must not count any more [R34].
+    let named = named.after_purges(to.purges);
     Outgoing { named: Some(named), ..Outgoing::plain(seen.content.clone()) }
 }

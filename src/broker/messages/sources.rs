@@ -95,6 +95,8 @@ pub struct Reading {
     pub is_paused: bool,
     /// Its creator lost the right to subscribe: its messages cannot be browsed either.
     pub is_suspended: bool,
+    /// How often the queue was purged [R34]; 0 for a subscription.
+    pub purges: u64,
 }
 
 impl Reading {
@@ -200,6 +202,7 @@ impl Messaging {
             max_failures: config.max_failures,
             is_paused: config.paused || !is_active || is_suspended,
             is_suspended,
+            purges: 0,
         })
     }
 
@@ -220,6 +223,7 @@ impl Messaging {
             max_failures: queue.config.max_failures,
             is_paused: queue.config.paused,
             is_suspended: false,
+            purges: queue.purges,
         })
     }
 }

@@ -32,6 +32,7 @@ use std::sync::Arc;
 mod change;
 mod life;
 pub(in crate::broker) mod readers;
+pub mod trial;
 
 pub use change::SubscriptionChange;
 
@@ -152,14 +153,10 @@ impl Objects {
         let list = List::new(&parts);
         let after = list.after(&self.keys, cursor)?;
         let mut found = Vec::new();
-        for (key, record) in self.catalog.subscriptions_of(topic_record.generation) {
+        for (key, record) in self.subscriptions_seen(by, &topic_record) {
             let name = name_of(&key).split_off(topic.len() + 1);
-            let read = FoundSubscription { topic: Arc::clone(&topic_record), key, record };
-            let wanted = after.as_ref().is_none_or(|after| name.as_bytes() > after.as_slice())
-                && read.record.state == RecordState::Live
-                && self.require_seen(by, &read).is_ok();
-            if wanted {
-                found.push(entry(&name, read.record)?);
+            if after.as_ref().is_none_or(|after| name.as_bytes() > after.as_slice()) {
+                found.push(entry(&name, record)?);
             }
             if found.len() > limit {
                 break;
@@ -167,6 +164,29 @@ impl Objects {
         }
         let name = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
         Ok(list.page(&self.keys, found, limit, name))
+    }
+
+    /// The record of a queue or a subscription by its generation, live or sealed.
+    pub(in crate::broker) fn reader_record(
+        &self,
+        of: Generation,
+    ) -> Option<(RecordKey, Arc<Record>)> {
+        self.catalog
+            .stream_by_generation(of)
+            .or_else(|| self.catalog.subscription_by_generation(of))
+    }
+
+    /// The live subscriptions of a topic that the caller may see, in the order of names.
+    pub(in crate::broker) fn subscriptions_seen(
+        &self,
+        by: &Caller,
+        topic: &Arc<Record>,
+    ) -> Vec<(RecordKey, Arc<Record>)> {
+        let all = self.catalog.subscriptions_of(topic.generation).into_iter();
+        all.map(|(key, record)| FoundSubscription { topic: topic.clone(), key, record })
+            .filter(|it| it.record.state == RecordState::Live && self.require_seen(by, it).is_ok())
+            .map(|it| (it.key, it.record))
+            .collect()
     }
 
     /// Changes settings that can be changed, for the creator only.

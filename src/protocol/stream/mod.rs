@@ -249,6 +249,16 @@ impl Stream {
         self.readers.get(&id).map(Reader::counts).unwrap_or_default()
     }
 
+    /// How many messages were stored for a reader since the stream was loaded, or since the last call of a replica
+    /// that is no dispatcher. So a replica that takes over does not report the past a second time.
+    pub fn arrivals(&mut self, id: SubscriptionId, is_dispatcher: bool) -> u64 {
+        let Some(reader) = self.readers.get_mut(&id) else { return 0 };
+        if !is_dispatcher {
+            reader.arrivals = 0;
+        }
+        reader.arrivals
+    }
+
     /// When the oldest message of a reader was sent that is ready or leased, wall time in ms. Of the leases only the
     /// thousand are looked at that end first.
     ///

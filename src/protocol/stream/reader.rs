@@ -89,6 +89,8 @@ pub(super) struct Reader {
     /// How many these are: to count the set itself takes a walk over its intervals.
     pub(super) open_count: u64,
     pub(super) bytes: u64,
+    /// Messages that were stored for it, for rates. In memory only; see [`super::Stream::arrivals`].
+    pub(super) arrivals: u64,
     pub(super) floor: u64,
     /// The highest counter ever granted or refused here.
     pub(super) top: u64,
@@ -137,6 +139,7 @@ impl Reader {
             open: DotSet::new(),
             open_count: 0,
             bytes: 0,
+            arrivals: 0,
             floor: 0,
             top: 0,
             attempts: BTreeMap::new(),

@@ -260,6 +260,8 @@ impl Stream {
         let place: Place = (header.hlc, header.dot);
         let row = kept.to_bytes();
         let bytes = row.len();
+        // A message that repair brings late was counted by the replica that dispatched meanwhile.
+        let is_new = age_ms < 1_000;
         let is_plain = header.delay_ms == 0 && header.ttl_ms == 0 && header.group.is_none();
         let mark = (!is_plain).then(|| Mark {
             hlc: header.hlc,
@@ -281,7 +283,7 @@ impl Stream {
         }
         for id in wanted {
             let Some(reader) = self.readers.get_mut(id) else { continue };
-            reader.open(place.1, bytes as u64);
+            reader.arrivals += u64::from(reader.open(place.1, bytes as u64) && is_new);
             if *id != SubscriptionId::QUEUE {
                 changes.push(Change::PutOpen(*id, place));
             }

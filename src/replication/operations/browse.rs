@@ -12,10 +12,9 @@ use crate::protocol::stream::{MessageId, Place, Standing};
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::quorum::routing::Route;
 use crate::replication::replica::scan;
-use crate::replication::replica::stream_cell::{Side, StreamCell};
+use crate::replication::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Places looked at in one go.
 const STRIDE: usize = 512;
@@ -88,6 +87,8 @@ pub struct Seen {
     pub held_by: Option<String>,
     /// When and why it died.
     pub death: Option<Death>,
+    /// It is dead, or was redriven in place: its time to live holds no more [R35].
+    pub has_died: bool,
     /// Why it failed last, if it is dead and its consumer gave a reason.
     pub detail: Option<Reason>,
     /// When it is dropped, in ms from now.
@@ -112,10 +113,7 @@ struct Facts {
     due_ms: Option<u64>,
     held_by: Option<String>,
     death: Option<Death>,
-}
-
-fn waiting(cell: &StreamCell, reader: SubscriptionId, side: Side) -> usize {
-    cell.bell(reader, side).waiting.load(Ordering::Relaxed)
+    has_died: bool,
 }
 
 fn facts(cell: &StreamCell, reader: SubscriptionId, places: &[Place], now_ms: u64) -> Vec<Facts> {
@@ -137,6 +135,7 @@ fn facts(cell: &StreamCell, reader: SubscriptionId, places: &[Place], now_ms: u6
                 due_ms: (standing == Standing::Delayed).then(|| state.due_ms(reader, dot)),
                 held_by,
                 death: attempt.and_then(|a| a.death),
+                has_died: attempt.is_some_and(|a| a.retained_since_ms().is_some()),
             }
         };
         places.iter().map(of).collect()
@@ -156,6 +155,7 @@ impl Facts {
             due_in_ms: self.due_ms.map(|at| at.saturating_sub(now_ms)),
             held_by: self.held_by,
             death: self.death,
+            has_died: self.has_died,
             detail: None,
             expires_in_ms: kept.ends_ms(retention_ms).saturating_sub(now_ms),
         }
@@ -200,7 +200,7 @@ impl Operations {
             dead,
             bytes: counts.bytes,
             oldest_age_ms,
-            waiting: Side::ALL.map(|side| waiting(&cell, reader, side)).iter().sum(),
+            waiting: cell.waiting(reader),
         })
     }
 

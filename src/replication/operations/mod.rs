@@ -2,6 +2,7 @@
 //! quorum of replicas.
 
 pub mod browse;
+pub mod census;
 pub(super) mod failure_reasons;
 mod gathered;
 mod gathering;
@@ -43,6 +44,7 @@ pub struct Operations {
     sends: Arc<Gatherer<GatheredSend>>,
     receives: Arc<Gatherer<GatheredReceive>>,
     settlements: Arc<Gatherer<GatheredSettlement>>,
+    last_counts: census::LastCounts,
 }
 
 impl Operations {
@@ -55,6 +57,7 @@ impl Operations {
             sends: Gatherer::new(coordinator.replica().spawn().clone()),
             receives: Gatherer::new(coordinator.replica().spawn().clone()),
             settlements: Gatherer::new(coordinator.replica().spawn().clone()),
+            last_counts: census::LastCounts::default(),
         })
     }
 }

@@ -49,6 +49,8 @@ pub enum Forwarded {
     Adopt(StreamVersion, SubscriptionId, Filter),
     /// Count what is kept for all readers.
     Kept(StreamVersion),
+    /// Count the messages of all streams that the node dispatches.
+    Census,
 }
 
 impl Forwarded {
@@ -85,6 +87,8 @@ pub enum Forwardee {
     Adopted(bool),
     /// What is kept.
     Kept(super::browse::Totals),
+    /// The counts of the streams that the node dispatches.
+    Census(Vec<super::census::ReaderCounts>),
 }
 
 impl StreamRef {

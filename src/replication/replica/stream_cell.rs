@@ -262,6 +262,13 @@ impl StreamCell {
         bells.values().any(|bell| bell.waiting.load(Relaxed) > 0)
     }
 
+    /// How many receivers of a reader wait here.
+    pub fn waiting(&self, id: SubscriptionId) -> usize {
+        let bells = self.bells.lock().unwrap_or_else(PoisonError::into_inner);
+        let of_reader = Side::ALL.into_iter().filter_map(|side| bells.get(&(id, side)));
+        of_reader.map(|bell| bell.waiting.load(Relaxed)).sum()
+    }
+
     /// Makes one decision on the state.
     pub fn decide<T>(&self, decide: impl FnOnce(&mut Stream) -> T) -> T {
         let mut stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);

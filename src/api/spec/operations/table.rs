@@ -106,6 +106,14 @@ operations! {
         this is a dead-letter queue, its letters go back to the queue or subscription in which \
         they died, under new ids; you need the right to send there. Repeat until `remaining_count` is \
         0: `max_messages` and the pause between your calls set the pace.";
+    move_messages POST "/v1/queues/{queue}/moves" queues Right("manage");
+        body [200 "How many messages were moved."]
+        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, DRAINING, QUOTA, IDEMPOTENCY_MISMATCH]
+        "Into another queue of the same owner. You also need `receive` here and `send` there. A message gets a \
+        new id, and keeps its sender, its content and what is left of its delay and time to live; a dead letter \
+        becomes an ordinary message. Leased messages, those too large or too late for that queue, and later ones \
+        of their groups stay, and are in `skipped_count`. A message that is received during the call, or whose \
+        acknowledgement the answering replica has missed, comes in both queues. Repeat until `remaining_count` is 0.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
         [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
@@ -216,6 +224,9 @@ operations! {
     list_subscriptions GET "/v1/topics/{topic}/subscriptions" subscriptions AnyUser;
         [200 "A page of subscriptions, by name."] [TOPIC_NOT_FOUND]
         "The topic's owner sees all, others their own. Without `stats`: look at one to see them.";
+    try_filters POST "/v1/topics/{topic}/trials" subscriptions AnyTopicRight;
+        body [200 "The filters that the message passes."] [FORBIDDEN, TOPIC_NOT_FOUND]
+        "Publishes nothing.";
     get_subscription GET "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions Subscriber;
         etag [200 "The subscription."] [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND]
         "A creator who loses `subscribe`, or `send` on the queue, has it `suspended`: nothing is \
@@ -296,6 +307,29 @@ operations! {
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Keeps receipts out of the URL.";
 
+    list_backlogs GET "/v1/backlogs" backlogs AnyUser;
+        [200 "A page of what you may see."] []
+        "Answered from counts that the nodes tell each other: every 10 seconds, and every 2 while somebody \
+        looks. For the counts of this moment look at one queue. An item whose counts change between two \
+        pages may be on both, or on neither.";
+    get_history GET "/v1/history" backlogs AnyUser;
+        [200 "The totals of all queues and subscriptions that you may see."] []
+        "Each node keeps an hour in memory, and begins anew when it starts. With more than some 150 busy \
+        queues the curves get coarser, so that the memory stays bounded.";
+    get_queue_history GET "/v1/queues/{queue}/history" backlogs AnyRight;
+        [200 "The queue's counts."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
+    get_topic_history GET "/v1/topics/{topic}/history" backlogs AnyTopicRight;
+        [200 "The totals of the topic's subscriptions that you may see."] [FORBIDDEN, TOPIC_NOT_FOUND] "";
+    get_subscription_history GET "/v1/topics/{topic}/subscriptions/{subscription}/history"
+        backlogs Subscriber;
+        [200 "The subscription's counts."] [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND] "";
+
+    stream_events GET "/v1/events" operations AnyUser;
+        [200 "Server-sent events, for as long as you listen."] []
+        "`event: counts` with the present totals of `get_history` as a `Sample` in `data`, at once and \
+        every 2 seconds; `event: cluster` with a `ClusterView`, at once and when it changes; `event: closing` \
+        before the node ends the stream. Unknown parameters are ignored here. Swagger UI shows nothing of a \
+        stream: try `curl -N`.";
     get_cluster GET "/v1/cluster" operations AnyUser; [200 "The cluster."] []
         "A view, not a verdict: each node tells what it sees itself. A node that is cut off from a \
         majority refuses, like every request that needs a login; `/readyz` says why.";

@@ -330,3 +330,114 @@ async fn r35_the_retention_counts_anew_from_a_death_and_from_a_redrive() {
     assert_eq!(after(80).await, only(MessageState::Ready));
     assert_eq!(after(30).await, []);
 }
+
+#[tokio::test]
+async fn a_move_takes_all_that_no_consumer_has_and_that_fits() {
+    let broker = broker();
+    let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+    let small = QueueChange { max_message_bytes: Some(1_024), ..QueueChange::default() };
+    for (by, name) in [(&ana, "q"), (&ana, "to"), (&root, "foreign")] {
+        let change = if name == "to" { small.clone() } else { QueueChange::default() };
+        broker.objects.put_queue(by, name, change).await.unwrap();
+    }
+    for text in ["leased", "dead", &"large".repeat(999), "ready"] {
+        send(&broker, &ana, text, Due::Default).await;
+    }
+    send(&broker, &ana, "later", Due::After(600)).await;
+    let held = receive(&broker, &ana, 2).await;
+    release(&broker, &ana, &held[1], ReleaseOutcome::Poison).await;
+    let moved =
+        async |to, max| broker.messages.move_messages(&root, ("q", to), Letters::Oldest(max)).await;
+    for unfit in ["q", "foreign", "missing"] {
+        assert_eq!(fault(&moved(unfit, 1).await.unwrap_err()), "to");
+    }
+    assert_eq!(moved("to", 1).await, Ok(RedriveReport { moved: 1, remaining: 3, skipped: 1 }));
+    assert_eq!(moved("to", 9).await, Ok(RedriveReport { moved: 2, remaining: 0, skipped: 2 }));
+    assert_eq!(all(&broker, &ana, None).await.len(), 2);
+    let there =
+        broker.messages.browse(&ana, Source::Queue("to"), None, None, 9).await.unwrap().items;
+    let state_of = |text: &str| {
+        let found = there.iter().find(|it| it.content.body == Body::Text(text.into())).unwrap();
+        (found.state, found.sender.as_str())
+    };
+    let (ready, delayed) = ((MessageState::Ready, "ana"), (MessageState::Delayed, "ana"));
+    assert_eq!(["dead", "ready", "later"].map(state_of), [ready, ready, delayed]);
+    let named = Letters::Named(vec![there[0].id.clone()]);
+    for (moved, skipped) in [(1, 0), (0, 1)] {
+        let back = broker.messages.move_messages(&ana, ("to", "q"), named.clone()).await;
+        assert_eq!(back, Ok(RedriveReport { moved, remaining: 0, skipped }));
+    }
+}
+
+/// A broker with Ana's queues `q` and `to`.
+async fn with_two_queues(broker: &Broker) -> Caller {
+    let ana = user(broker, "ana").await;
+    for name in ["q", "to"] {
+        broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
+    }
+    ana
+}
+
+async fn move_all(broker: &Broker, by: &Caller) -> BrokerResult<(i64, i64)> {
+    let done = broker.messages.move_messages(by, ("q", "to"), Letters::Oldest(100)).await?;
+    Ok((done.moved, done.skipped))
+}
+
+async fn moved(broker: &Broker, by: &Caller) -> usize {
+    broker.messages.browse(by, Source::Queue("to"), None, None, 9).await.unwrap().items.len()
+}
+
+#[tokio::test]
+async fn r35_a_redriven_message_is_moved_without_its_old_time_to_live() {
+    let (broker, clock) = broker_and_clock();
+    let ana = with_two_queues(&broker).await;
+    let brief =
+        OutgoingMessage { ttl_seconds: Some(60), ..OutgoingMessage::of(Body::Text("x".into())) };
+    broker.messages.send(&ana, "q", vec![brief], Durability::Quorum, None).await.unwrap();
+    release(&broker, &ana, &receive(&broker, &ana, 1).await[0], ReleaseOutcome::Poison).await;
+    clock.advance_ms(3_600_000);
+    broker.messages.redrive(&ana, Q, Letters::Oldest(1)).await.unwrap();
+    assert_eq!(move_all(&broker, &ana).await, Ok((1, 0)));
+    clock.advance_ms(1_000);
+    assert_eq!(moved(&broker, &ana).await, 1);
+}
+
+#[tokio::test]
+async fn r34_a_move_that_is_repeated_after_a_purge_of_its_target_stores_the_message_again() {
+    use crate::broker::messages::requeue::successor;
+    use crate::replication::operations::send::Sender;
+    let broker = broker();
+    let (ana, messages) = (with_two_queues(&broker).await, &broker.messages);
+    send(&broker, &ana, "x", Due::Default).await;
+    // The first step of a move that then fails.
+    let reading =
+        async |name| messages.reading(&ana, Source::Queue(name), Right::Manage).await.unwrap();
+    let (from, to) = (reading("q").await, reading("to").await);
+    let all = Browse { state: None, after: None, limit: 1, bytes_max: 1 };
+    let found = messages.operations.browse(&from.stream, from.reader, all, from.retention_ms).await;
+    let message = successor(&from, &found.unwrap().items[0], &to);
+    let sender = Sender { id: ana.user, name: "ana".into() };
+    messages.operations.store(&to.stream, &sender, vec![message], false).await;
+    assert_eq!(moved(&broker, &ana).await, 1);
+    messages.purge(&ana, Source::Queue("to")).await.unwrap();
+    assert_eq!((move_all(&broker, &ana).await, moved(&broker, &ana).await), (Ok((1, 0)), 1));
+}
+
+#[tokio::test]
+async fn a_move_keeps_a_group_behind_its_leased_message_and_needs_the_right_to_receive() {
+    let broker = broker();
+    let (ana, eva) = (with_two_queues(&broker).await, user(&broker, "eva").await);
+    let of_group = |group: &str| {
+        let mut message = OutgoingMessage::of(Body::Text("x".into()));
+        message.content.group = Some(group.into());
+        message
+    };
+    let all = ["a", "a", "b"].map(of_group).into();
+    broker.messages.send(&ana, "q", all, Durability::Quorum, None).await.unwrap();
+    receive(&broker, &ana, 1).await;
+    assert_eq!(move_all(&broker, &ana).await, Ok((1, 2)));
+    for (queue, right) in [("q", Right::Manage), ("to", Right::Send)] {
+        broker.objects.put_grant(&ana, queue, "eva", [right]).await.unwrap();
+    }
+    assert_eq!(move_all(&broker, &eva).await, Err(Refusal::Forbidden { needs: "receive" }));
+}
