@@ -21,7 +21,13 @@ async fn g1_g8_sends_that_come_at_once_keep_their_senders_keys_and_outcomes() {
     assert!(stored[..20].iter().all(is_new), "{stored:?}");
     assert!(matches!(stored[20], Stored::Done { is_duplicate: true, .. }), "{stored:?}");
     assert_eq!(stored[21], Stored::NotStored(ReplicaRefusal::OtherContent));
-    let got = three.receive(100, LEASE_MS).await.unwrap();
+    // The dispatcher may be the replica that no send waited for. Only an empty answer says that nothing is left [R26].
+    let mut got = Vec::new();
+    while let Some(more) =
+        Some(three.receive(100, LEASE_MS).await.unwrap()).filter(|it| !it.is_empty())
+    {
+        got.extend(more);
+    }
     assert_eq!(got.len(), 20);
     assert!(got.iter().all(|it| it.content == content(&it.header.sender_name)));
 }
