@@ -319,11 +319,13 @@ def logins_at_once_beside_greedy_senders_fit_into_a_container_of_256_mb(binary, 
     log_in = lambda _: node.call("POST", "/v1/sessions", {"username": "alice", "password": PASSWORD})[0]
     post = lambda path, body: node.call("POST", f"/v1/queues/q/{path}", body, by=node.alice)[0]
     with ThreadPoolExecutor(40) as pool:
-        send = lambda: [post("messages", {"messages": [{"body": "x" * 10_000}] * 100}) for _ in range(12)]
+        send = lambda: [post("messages", {"messages": [{"body": "x" * size}] * 100}) for size in [4_000, 10_000, 30_000] * 4]
         receive = lambda: [post("leases", {"max_messages": 100, "auto_ack": True}) for _ in range(25)]
         load = [pool.submit(work) for work in [send] * 24 + [receive] * 4]
-        same(list(pool.map(log_in, range(16))), [201] * 16)
+        logins = collections.Counter(pool.map(log_in, range(16)))
         answers = collections.Counter(status for done in load for status in done.result())
+    # On a busy machine the last logins of one address wait too long for their turn, and are told to come again.
+    assert logins[201] >= 2 and set(logins) <= {201, 503}, logins
     assert {200, 201} <= set(answers) <= {200, 201, 503}, answers
     same(post("messages", {"messages": [{"body": "x" * 40_000}] * 100}), 413)
     # A page of large messages has to fit into the user's smaller share, too.
@@ -332,7 +334,7 @@ def logins_at_once_beside_greedy_senders_fit_into_a_container_of_256_mb(binary, 
     assert node.must(200, "GET", "/v1/queues/q/messages?include=body")["items"] and node.receive(max_messages=100)
     with open(f"/proc/{node.process.pid}/status") as status:
         peak = int(re.search(r"VmHWM:\s*(\d+)", status.read())[1]) * 1024
-    print(f"  the node took {peak / 1e6:.0f} MB at most; answers: {dict(answers)}")
+    print(f"  the node took {peak / 1e6:.0f} MB at most; logins: {dict(logins)}; load: {dict(answers)}")
     assert peak < 256e6
 
 

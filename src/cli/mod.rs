@@ -4,6 +4,7 @@
 //! Must not know: how anything works inside.
 //! Way in: `main`. Way out: `node`, `bench`, `client`, `config`, `telemetry`, `api::spec`.
 
+mod allocator;
 mod bench;
 mod dev;
 mod recovering;

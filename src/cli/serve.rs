@@ -102,6 +102,7 @@ pub(super) fn disk(settings: &Settings) -> Result<FileDisk, Ends> {
 
 /// `tertulia serve`.
 pub(super) fn serve(flags: &ServeFlags) -> Result<(), Ends> {
+    super::allocator::fit_to_container();
     let settings = settings(flags)?;
     let lines = match settings.log.format {
         LogFormat::Text => Lines::Text,
@@ -378,7 +379,7 @@ fn welcome(settings: &Settings, node: &Node) -> String {
         }
         Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
     };
-    text += &format!("  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
+    text += &format!("  Console     {url}/\n  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
     if own {
         text += &format!("  CA file     {}  (what clients trust)\n", ca.display());
     }
