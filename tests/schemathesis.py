@@ -52,6 +52,7 @@ BEYOND_SCHEMAS = {
     "rights of a queue, or of a topic": [r"there is no right to \w+ on a (queue|topic)"],
     "another field, another object or the time decides": [
         r"expires_at: a key ends in the future",
+        r"to: it must name another queue of the same owner",
         r"(more|later) than the retention of",
         r"the password is not the name",
         r"current_password: (this is not the current password|changing the own password needs)",

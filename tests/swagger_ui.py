@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Clicks through Swagger UI and the page for redrives as a newcomer would, against the real binary.
+"""Clicks through Swagger UI as a newcomer would, against the real binary.
 
     tests/swagger_ui.py path/to/tertulia [screenshot.png]
 
@@ -117,7 +117,10 @@ class Ui:
         page.on("websocket", lambda socket: self.faults.append(f"a socket to {socket.url}"))
         # What the content policy forbids never becomes a request: the browser only complains.
         page.on("console", lambda line: line.type == "error" and self.faults.append(line.text))
-        page.goto(url)
+        # A newcomer comes by the console's first page.
+        page.goto(f"https://{self.host}/")
+        page.get_by_role("link", name="Try the API").click()
+        page.wait_for_url(url)
         self.loaded()
 
     def gate(self, route):
@@ -279,64 +282,6 @@ def walk(ui, screenshot):
     ui.is_authorized("bearer", False)
     ui.leave_dialog()
     want(ui.page.evaluate("localStorage.length") == 0, "the page keeps something in the browser")
-    redriving(ui, name, password, bearer, screenshot)
-
-
-def redriving(ui, name, password, bearer, screenshot):
-    """On the page /redrive one letter goes back, then some at a pace until Stop is pressed, then the rest."""
-    page = ui.page
-    def call(method, path, body):
-        # By the page's own fetch: it trusts the certificate, and passes the gate.
-        return page.evaluate("async ([url, init]) => (await fetch(url, init)).text()", [f"/v1/queues/{path}", {
-            "method": method, "body": json.dumps(body),
-            "headers": {"authorization": bearer, "content-type": "application/json"}}])
-    receive = lambda queue, **wish: json.loads(call("POST", f"{queue}/leases", {"max_messages": 20} | wish))["messages"]
-    call("PUT", "failed", {})
-    call("PUT", "jobs", {"dead_letter": "failed"})
-    call("POST", "jobs/messages", {"messages": [{"body": f"<b>job {n}</b>"} for n in range(12)]})
-    for message in receive("jobs"):
-        call("POST", f"jobs/leases/{message['receipt']}/releases", {"outcome": "poison", "reason": "no such table"})
-
-    page.goto(f"https://{ui.host}/")
-    page.get_by_role("link", name="Bring dead letters back").click()
-    said, press = page.get_by_role("status"), lambda text: page.get_by_role("button", name=text).click()
-    for label, text in (("User", name), ("Password", "a wrong one"), ("Queue", "failed")):
-        page.get_by_label(label).fill(text)
-    press("Show dead letters")
-    expect(said).to_contain_text("Nothing to show", timeout=STEP_MS)
-    want(len(ui.faults) == 1 and "401" in ui.faults.pop(), "the browser complains of more than the password")
-    page.get_by_label("Password").fill(password)
-    deadline = time.monotonic() + START_SECONDS
-    # The letters are on their way into their queue.
-    while said.inner_text() != "Dead letters: 12.":
-        want(time.monotonic() < deadline, f"the page says: {said.inner_text()}")
-        press("Show dead letters")
-
-    page.get_by_role("row", name="<b>job 7</b>").get_by_role("checkbox").check()
-    press("Bring the chosen back")
-    expect(said).to_have_text("Brought back: 1.", timeout=STEP_MS)
-    back = [message["body"] for message in receive("jobs", auto_ack=True)]
-    want(back == ["<b>job 7</b>"], f"one was chosen, and these are back: {back}")
-
-    page.get_by_label("Letters a second").fill("1")
-    began = time.monotonic()
-    press("Bring all back")
-    expect(said).to_have_text(re.compile(r"[2-9] of 11 are back"), timeout=STEP_MS)
-    if screenshot:
-        page.screenshot(path=Path(screenshot).with_name("swagger-ui-redrive.png"))
-    press("Stop")
-    expect(said).to_contain_text("Brought back", timeout=STEP_MS)
-    paced, seconds = len(receive("jobs", auto_ack=True)), time.monotonic() - began
-    want(2 <= paced <= min(10, 1 + seconds), f"{paced} letters are back after {seconds:.1f} s")
-    expect(page.get_by_role("checkbox")).to_have_count(11 - paced)
-
-    page.get_by_label("Letters a second").fill("")
-    press("Bring all back")
-    expect(page.get_by_role("table")).to_be_hidden(timeout=STEP_MS)
-    expect(said).to_have_text(f"Brought back: {11 - paced}.")
-    want(len(receive("jobs")) == 11 - paced, "not all letters are back")
-    ui.check()
-    print(f"  /redrive           1 chosen, {paced} at a pace, {11 - paced} at once")
 
 
 def end(*_):

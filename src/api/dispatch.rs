@@ -3,7 +3,7 @@
 
 use super::spec::operations::{OPERATIONS, Operation};
 use super::spec::routes::MatchedPath;
-use super::{CONNECT, docs, legacy, push, resources};
+use super::{CONNECT, console, docs, legacy, push, resources};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use poem::endpoint::{BoxEndpoint, DynEndpoint, make};
 use poem::error::MethodNotAllowedError;
@@ -36,9 +36,8 @@ impl HandlerTable {
                 let handler = of_path.and_then(|(handlers, method)| handlers.remove(&method));
                 (row.id, handler.unwrap_or_else(|| panic!("`{}` has no handler", row.id)))
             };
-            let others = legacy::routes(docs::routes(Route::new()))
-                .at(CONNECT, get(make(push::websocket::connect)))
-                .at("/", docs::index());
+            let others = legacy::routes(docs::routes(console::routes(Route::new())))
+                .at(CONNECT, get(make(push::websocket::connect)));
             HandlerTable {
                 by_operation: OPERATIONS.iter().map(handler).collect(),
                 others: others.boxed(),

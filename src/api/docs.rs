@@ -3,15 +3,13 @@
 
 mod reading;
 
+use super::file::File;
 use super::{legacy, spec};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use poem::http::StatusCode;
-use poem::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, ETAG, HeaderValue, IF_NONE_MATCH, LOCATION,
-};
-use poem::{Endpoint, EndpointExt, Request, Response, Route, endpoint::make_sync, get};
+use poem::http::header::{HeaderValue, LOCATION};
+use poem::{Endpoint, Response, Route, endpoint::make_sync, get};
 use poem_openapi::OpenApiService;
 use sha2::{Digest as _, Sha256};
 use std::sync::LazyLock;
@@ -41,13 +39,7 @@ const PLAIN_STYLE: &str = "\
     body{font:17px/1.5 system-ui,sans-serif;max-width:48em;margin:2em auto;padding:0 1em}\
     li{margin:.5em 0}code,pre{font-size:.9em}pre{overflow-x:auto;padding:1em;background:#8882}\
     table{border-collapse:collapse}td,th{padding:.3em 1em .3em 0;text-align:left;vertical-align:top;\
-    border-bottom:1px solid #8884}td{overflow-wrap:anywhere}\
-    form:not([hidden]){display:flex;flex-wrap:wrap;gap:1em;align-items:end}form table,progress{width:100%}\
-    label{display:grid;font-size:.9em}input,button{font:inherit;padding:.3em .6em}";
-
-/// The page that brings dead letters back.
-const REDRIVE_PAGE: &str = include_str!("docs/redrive.html");
-const REDRIVE_SCRIPT: &str = include_str!("docs/redrive.js");
+    border-bottom:1px solid #8884}td{overflow-wrap:anywhere}";
 
 /// Only what the page brings itself, and calls to this node. Its scripts are named by their hashes.
 fn policy(scripts: &[String]) -> HeaderValue {
@@ -69,28 +61,18 @@ pub fn routes(route: Route) -> Route {
         LazyLock::new(|| Document::new("Tertulia MOM routes", legacy::json(), legacy::yaml()));
     let route = API
         .serve(route, "")
-        .at("/docs/websocket", plain_page("WebSocket", include_str!("docs/websocket.html"), None))
-        .at("/redrive", plain_page("Redrive", REDRIVE_PAGE, Some(REDRIVE_SCRIPT)));
+        .at("/docs/websocket", plain_page("WebSocket", include_str!("docs/websocket.html")));
     MOM.serve(route, "/mom")
 }
 
-/// The page at `/`: it leads to all others.
-pub fn index() -> impl Endpoint {
-    plain_page("Tertulia", include_str!("docs/index.html"), None)
-}
-
-/// A page in the plain style, with a script of its own or none.
-fn plain_page(title: &str, body: &str, script: Option<&str>) -> impl Endpoint + use<> {
-    // A browser changes line ends before it hashes a script.
-    let script = script.map(|script| script.replace("\r\n", "\n"));
-    let tag = script.as_ref().map_or_else(String::new, |it| format!("<script>{it}</script>\n"));
+/// A page of text in the plain style.
+fn plain_page(title: &str, body: &str) -> impl Endpoint + use<> {
     let html = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-        <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n<style>{PLAIN_STYLE}</style>\n{body}{tag}</html>\n"
+        <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n<style>{PLAIN_STYLE}</style>\n{body}</html>\n"
     );
-    let policy = policy(script.as_slice());
-    get(File { policy, ..File::new("text/html; charset=utf-8", html) }.endpoint())
+    get(File::new("text/html; charset=utf-8", html, policy(&[])).endpoint())
 }
 
 /// An OpenAPI document and its page.
@@ -104,9 +86,9 @@ impl Document {
     fn new(title: &str, json: String, yaml: String) -> Self {
         let (html, scripts) = page(title, &json);
         Self {
-            page: File { policy: policy(&scripts), ..File::new("text/html; charset=utf-8", html) },
-            json: File::new("application/json", json),
-            yaml: File::new("application/yaml", yaml),
+            page: File::new("text/html; charset=utf-8", html, policy(&scripts)),
+            json: File::new("application/json", json, policy(&[])),
+            yaml: File::new("application/yaml", yaml, policy(&[])),
         }
     }
 
@@ -123,42 +105,6 @@ impl Document {
 
 fn redirect(to: &str) -> Response {
     Response::builder().status(StatusCode::PERMANENT_REDIRECT).header(LOCATION, to).finish()
-}
-
-/// Bytes that do not change while the process runs.
-#[derive(Clone)]
-struct File {
-    content_type: &'static str,
-    etag: HeaderValue,
-    policy: HeaderValue,
-    bytes: Bytes,
-}
-
-impl File {
-    fn new(content_type: &'static str, text: String) -> Self {
-        let digest = Sha256::digest(&text);
-        let etag = format!("\"{:032x}\"", u128::from_be_bytes(std::array::from_fn(|i| digest[i])));
-        let etag = HeaderValue::try_from(etag).expect("hexadecimal digits are fine in a header");
-        Self { content_type, etag, policy: policy(&[]), bytes: text.into() }
-    }
-
-    fn endpoint(self) -> impl Endpoint {
-        let Self { content_type, etag, policy, bytes } = self;
-        make_sync(move |request: Request| {
-            let known = request.headers().get(IF_NONE_MATCH).is_some_and(|value| value == etag);
-            let mut response = if known {
-                Response::builder().status(StatusCode::NOT_MODIFIED).finish()
-            } else {
-                Response::builder().content_type(content_type).body(bytes.clone())
-            };
-            let headers = response.headers_mut();
-            headers.insert(ETAG, etag.clone());
-            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-            headers.insert(CONTENT_SECURITY_POLICY, policy.clone());
-            response
-        })
-        .boxed()
-    }
 }
 
 /// The part of a text between two marks.

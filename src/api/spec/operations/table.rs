@@ -113,7 +113,8 @@ operations! {
         new id, and keeps its sender, its content and what is left of its delay and time to live; a dead letter \
         becomes an ordinary message. Leased messages, those too large or too late for that queue, and later ones \
         of their groups stay, and are in `skipped_count`. A message that is received during the call, or whose \
-        acknowledgement the answering replica has missed, comes in both queues. Repeat until `remaining_count` is 0.";
+        acknowledgement the answering replica has missed, comes in both queues. Two moves at once into \
+        different queues may put a message into each. Repeat until `remaining_count` is 0.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
         [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;

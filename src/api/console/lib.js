@@ -1,0 +1,15 @@
+// The libraries, in one place. Components are put in with `h`, because the type check sees their properties there.
+import htm from "./vendor/htm.js";
+import { h } from "./vendor/preact.js";
+
+export { h, render } from "./vendor/preact.js";
+export { useEffect, useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
+
+/** @typedef {import("preact").ComponentChildren} View */
+/** @typedef {(event: Event & {currentTarget: HTMLInputElement}) => unknown} Handler */
+
+/**
+ * Markup. What is put into it becomes text or a property, and is never parsed.
+ * @type {(markup: TemplateStringsArray, ...values: (Handler | View)[]) => import("preact").VNode}
+ */
+export const html = htm.bind(/** @type {any} */ (h));

@@ -1,0 +1,365 @@
+#!/usr/bin/env python3
+"""Clicks through the console against three real nodes, one of which is killed.
+
+    tests/console.py path/to/tertulia [--pictures DIR] [--from-disk] [--queues N]
+
+Each page, action and refusal; axe on each view, light and dark; no error in the browser and no request to another
+host. Times are printed, not judged. --from-disk takes the console's files from the sources instead of the binary.
+Ports: CONSOLE_PORT, or 18420, and those up to 79 above.
+
+Needs a Chromium (Debian: `chromium`), npm, and `playwright` from PyPI.
+"""
+
+import argparse
+import concurrent.futures
+import gzip
+import json
+import re
+import signal
+import statistics
+import sys
+import time
+from pathlib import Path
+
+import catalog
+import console_people as people
+import console_queues
+from console_kit import COUNTS, FILES, POLICY, ROOT, Api, Cluster, Differs, Ui, expect, install_axe, until, want
+from playwright.sync_api import Error, sync_playwright
+from swagger_ui import CHROMIUM, FLAGS
+
+BYTES_MAX = 150_000
+WORKERS = 16
+COUNTED = [
+    "texts", "views", "runs of axe", "actions", "refusals", "things not offered", "hostile texts",
+    "attempts of a foreign page", "concerns",
+]
+
+
+def check_texts():
+    """Each key has both languages with the same places, and is used. The type check finds keys that are missing."""
+    string = r'''(?:"[^"]*"|'[^']*')'''
+    text = rf"({string}(?:\s*\+\s*{string})*)"
+    source = "".join(file.read_text() for file in FILES.glob("*.js") if not file.name.startswith("texts-"))
+    tables = "".join(file.read_text() for file in FILES.glob("texts-*.js"))
+    entries = re.findall(rf'^  "?([\w.-]+)"?: \[\s*{text},\s*{text},?\s*\],$', tables, re.M)
+    keys = {key for key, _, _ in entries}
+    want(len(keys) == len(re.findall(r"^  \S+: ", tables, re.M)), "a key is there twice, or lacks a language")
+    # A key may also be put together, of a word of the console or of the API.
+    api = (ROOT / "openapi/tertulia.json").read_text()
+    words = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
+    for key, english, spanish in entries:
+        places = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
+        want(places[0] == places[1] and english.count("|") == spanish.count("|"), f"{key}: the languages differ")
+        head, _, tail = key.partition(".")
+        by_tail = tail in words and (f"`{head}.${{" in source or f'named("{head}"' in source)
+        by_head = head in words and (f"}}.{tail}`" in source or (not tail and "t(kind)" in source))
+        want(f'"{key}"' in source or by_tail or by_head, f"{key}: nothing uses this text")
+    COUNTS["texts"] = len(keys)
+
+
+def check_files():
+    files = [file for file in FILES.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
+    size = sum(len(gzip.compress(file.read_bytes())) for file in files)
+    want(size < BYTES_MAX, f"the console has {size} bytes compressed")
+    first = ["main.js"]
+    for name in first:
+        imported = re.findall(r'^(?:import|export) .* from "\./(.*)";$', (FILES / name).read_text(), re.M)
+        first += [it for it in dict.fromkeys(imported) if it not in first]
+    named = re.findall(r'"/console/(.*\.js)"', (FILES / "index.html").read_text())
+    want(set(named) == set(first), f"index.html and the imports differ in {set(named) ^ set(first)}")
+    for file in files:
+        name, lines = file.relative_to(FILES).as_posix(), file.read_text().splitlines()
+        want(name.startswith("vendor/") or (len(lines) < 500 and max(map(len, lines)) <= 120), f"{name} is too long")
+    print(f"  {len(files)} files, {sum(file.stat().st_size for file in files):,} bytes, {size:,} compressed")
+
+
+def spanish(ui, api):
+    """A Spanish browser gets Spanish, whose longer words fit too. The switches outlive a reload."""
+    ui.go("", "Iniciar sesión")
+    ui.enter(api, title="Resumen")
+    ui.sees("Con más mensajes en espera")
+    ui.audit("es-overview")
+    for address, title, text in (
+            ("queues", "Colas", "orders"), ("queues/orders/messages", "orders", "Mirar no cambia nada"),
+            ("queues/failed/dead", "failed", "Reenviar todos"), ("cluster", "Clúster", "Tareas de fondo")):
+        ui.go(address, title)
+        ui.sees(text)
+        ui.audit(f"es-{address.split('/')[-1]}")
+    ui.go("queues/nowhere", "nowhere")
+    ui.refusal("Esa cola no existe.")
+    ui.page.get_by_label("Colores").select_option("dark")
+    ui.page.get_by_label("Idioma").select_option("en")
+    ui.page.reload()
+    ui.refusal("There is no such queue.")
+    expect(ui.page.locator("html")).to_have_attribute("lang", "en")
+    expect(ui.page.locator("html")).to_have_css("color-scheme", "dark")
+
+
+def ailments(ui, api):
+    """Full disks and wrong clocks are made by tests/ailments.py. Here the page is only told of them."""
+    cluster = api("GET", "cluster")
+    faults = ({"disk": "full", "damaged": True}, {"disk": "low", "clock_ahead_seconds": 90_000},
+              {"state": "suspect", "streams_to_copy": 12, "clock_ahead_seconds": -600})
+    cluster["members"] = [member | fault for member, fault in zip(cluster["members"], faults)]
+    page = api("GET", "backlogs")
+    waiting = page["items"][0] | {"ready": 9, "dead": 0, "dead_letters": 0, "oldest_age_seconds": 4000, "leased": 0,
+                                  "paused": False, "receivers_waiting": 0, "out_per_second": 0}
+    page["items"] = [waiting | {"name": "idle"}, waiting | {"name": "slow", "leased": 1}]
+    events = f"event: cluster\ndata: {json.dumps(cluster)}\n\n"
+    ui.page.route("**/v1/events", lambda route: route.fulfill(body=events, content_type="text/event-stream"))
+    ui.page.route("**/v1/backlogs?sort=oldest_age*", lambda route: route.fulfill(json=page))
+    ui.enter(api)
+    texts = ("is full", "damaged data", "nearly full", "1\u00a0d\u00a01\u00a0h ahead", "10\u00a0min behind",
+             "answers only at times", "12 queues and topics to copy",
+             "Nobody receives from “idle”", "“slow” falls behind")
+    ui.sees(*texts)
+    expect(ui.main.locator(".concerns li").first).to_have_class("bad")
+    COUNTS["concerns"] += len(texts)
+    ui.audit("overview-ailing")
+
+
+def order(ui, name, node):
+    """Opens the dialog of an order, and waits for the node to tell what it would do."""
+    def is_told():
+        ui.open(f"{name}: 127.0.0.1:{node.port}")
+        told = ui.dialog.get_by_text("What this will do")
+        # For a moment after a start or a death, the node may not be sure who answers.
+        is_possible = ui.ends_with(told.or_(ui.dialog.get_by_text("This is not possible now."))) and told.count()
+        return is_possible or ui.leave("Cancel")
+    until(name, is_told)
+
+
+def settles(api, members):
+    def is_settled():
+        layout = api("GET", "cluster/layout")
+        return "change" not in layout and len(layout["members"]) == members
+    until(f"the cluster has {members} members", is_settled)
+
+
+def grow(ui, api, cluster):
+    ui.go("cluster", "Cluster")
+    ui.sees("Background work", "rack-3")
+    ui.audit("cluster")
+    settles(api, 3)
+    fourth = cluster.add()
+    order(ui, "Join", fourth)
+    ui.audit("cluster-join")
+    ui.does("Join", "The c")
+    settles(api, 4)
+    order(ui, "Set weight", fourth)
+    ui.dialog.get_by_label("Weight").select_option("2")
+    ui.does("Set weight", "The c")
+    settles(api, 4)
+    want(sorted(it["weight"] for it in api("GET", "cluster/layout")["members"]) == [1, 1, 1, 2], "no weight is 2")
+
+
+def give_up(ui, api, cluster):
+    """The fourth node is lost with the only copy of a queue: it is removed only if the loss is accepted."""
+    fourth, names = cluster.nodes[3], (f"queues/single-{n}" for n in range(1000))
+    node = next(it["node"] for it in api("GET", "cluster")["members"] if it["address"].endswith(f":{fourth.port}"))
+
+    def is_there():
+        api("PUT", queue := next(names), {"replicas": 1})
+        api.send(queue, ["the only copy"])
+        if api("GET", queue)["stats"]["replicas"][0]["node"] == node:
+            return queue
+        return api("DELETE", f"{queue}?messages=discard")
+    single = until("a queue is on the fourth node", is_there)
+    fourth.kill()
+    ui.open(f"Rest: 127.0.0.1:{fourth.port}")
+    ui.sees("This is not possible now.")
+    COUNTS["refusals"] += 1
+    ui.leave("Cancel")
+    ui.open(f"Remove: 127.0.0.1:{fourth.port}")
+    ui.sees("Messages may be lost for good.")
+    ui.audit("cluster-loss")
+    ui.refused("Remove", "Messages may be lost for good.")
+    ui.tick("Give up the messages")
+    ui.does("Remove", "The c")
+    settles(api, 3)
+    api("DELETE", f"{single}?messages=discard")
+
+
+def a_node_dies(ui, third, api, cluster):
+    """The page of the dead node says that it is not live, and comes back by itself; the others name the node."""
+    node = cluster.nodes[2]
+    # Once this page is there, the tab has all modules.
+    third.enter(api, "people", "People and keys")
+    third.go("", "Overview")
+    expect(third.page.locator(".connection")).to_have_text("Live")
+    ui.go("", "Overview")
+    node.kill()
+    third.sees("This page is not live")
+    third.audit("not-live")
+    ui.sees(f"Node 127.0.0.1:{node.port} does not answer")
+    COUNTS["concerns"] += 1
+    ui.audit("overview-node-down")
+    third.go("queues", "Queues")
+    third.refusal("The node does not answer.")
+    ui.go("queues/orders", "orders")
+    ui.open("Send message", {"Body": "with two of three"})
+    ui.does("Send", "The message is stored.")
+    node.start()
+    expect(third.page.locator(".connection")).to_have_text("Live")
+    third.sees("orders")
+    third.close()
+    ui.go("cluster", "Cluster")
+    expect(ui.row(f":{node.port}").first).to_contain_text("Alive")
+
+
+def replace_it(ui, api, cluster):
+    lost = cluster.nodes[2]
+    lost.kill()
+    ui.go("cluster", "Cluster")
+    expect(ui.row(f":{lost.port}").first).to_contain_text("Down")
+    order(ui, "Rest", lost)
+    ui.does("Rest", "The c")
+    ui.sees("Resting")
+    settles(api, 3)
+    newcomer = cluster.add()
+    expect(ui.row(f":{newcomer.port}").first).to_contain_text("No member")
+    ui.audit("cluster-node-down")
+    order(ui, "Replace", lost)
+    choice = ui.dialog.get_by_role("option", name=f":{newcomer.port}").get_attribute("value")
+    ui.dialog.get_by_label("New node").select_option(choice)
+    layout = api("GET", "cluster/layout")
+    with ui.page.expect_response(lambda answer: answer.status == 202) as ordered:
+        ui.does("Replace", "The change has begun.")
+    # The change may be over at once. So the page is shown its beginning until it has been looked at.
+    begun = layout | {"change": ordered.value.json()}
+    ui.page.route("**/v1/cluster/layout", lambda route: route.fulfill(json=begun))
+    ui.sees("A change is under way", "parts are copied")
+    ui.audit("cluster-change")
+    ui.page.unroute("**/v1/cluster/layout")
+    settles(api, 3)
+    expect(ui.main.get_by_text("A change is under way")).to_have_count(0)
+    expect(ui.row(f":{lost.port}")).to_have_count(0)
+
+
+def drain(ui, api, cluster):
+    last = cluster.nodes[-1]
+    ui.enter(api, "cluster", "Cluster")
+    order(ui, "Drain", last)
+    ui.does("Drain", "The change has begun.")
+    until("it leaves", lambda: sum(it["role"] == "member" for it in api("GET", "cluster")["members"]) == 2)
+
+
+FIRST_ROW = """new MutationObserver((_, observer) => {
+  if (!document.querySelector("tbody tr")) return;
+  observer.disconnect();
+  requestAnimationFrame(() => (window.firstView = performance.now()));
+}).observe(document, { childList: true, subtree: true });"""
+
+
+def first_view(ui, address):
+    """Milliseconds from the start of a load to the frame with the table's rows."""
+    ui.page.goto("about:blank")
+    ui.go(address)
+    expect(ui.rows().first).to_be_visible()
+    return until("the first view", lambda: ui.page.evaluate("window.firstView"))
+
+
+def many_queues(ui, api, count):
+    owner, began = Api(api.node, "many", register=True), time.monotonic()
+
+    def make(worker):
+        client = catalog.Client(api.node, owner.token)
+        for n in range(worker, count, WORKERS):
+            until("a queue is made", lambda: client.call("PUT", f"/v1/queues/tenant-{n:05}", {})[0] in (200, 201))
+    with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
+        list(pool.map(make, range(WORKERS)))
+    print(f"  {count:,} queues are made in {time.monotonic() - began:.0f} s")
+    last = f"tenant-{count - 1:05}"
+    owner.send(f"queues/{last}", ["deep"] * 7)
+    ui.enter(owner, "queues", "Queues")
+    ui.sees(f"1–50 of {count:,}")
+    ui.press("Next")
+    ui.sees("tenant-00050", f"51–100 of {count:,}")
+    ui.press("Ready")
+    expect(ui.rows().first).to_contain_text(last)
+    ui.audit("queues-many")
+    ui.fill({"Search queues": "t-0004"})
+    expect(ui.rows()).to_have_count(10)
+    ui.fill({"Search queues": "no such <name>"})
+    ui.sees("Nothing found")
+    ui.page.add_init_script(FIRST_ROW)
+    session = ui.context.new_cdp_session(ui.page)
+    session.send("Network.enable")
+    for cache in ("empty", "filled"):
+        session.send("Network.setCacheDisabled", {"cacheDisabled": cache == "empty"})
+        for address in ("overview", "queues"):
+            times = [first_view(ui, address) for _ in range(3)]
+            print(f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
+                  f"({min(times):.0f} to {max(times):.0f})")
+
+
+def scene(run, ui, *more):
+    began = time.monotonic()
+    try:
+        run(ui, *more)
+        ui.check()
+    except (Differs, Error, AssertionError):
+        print(f"{run.__name__} failed at {ui.page.url}: {ui.faults}", file=sys.stderr)
+        if not ui.page.is_closed():
+            print(ui.page.locator("body").inner_text()[-3000:], file=sys.stderr)
+        raise
+    print(f"  {run.__name__.replace('_', ' '):<18} {time.monotonic() - began:5.1f} s", flush=True)
+
+
+def walk(browser, cluster, options, axe):
+    def tab(at=0, **more):
+        return Ui(browser, cluster.nodes[at], options, axe, **more)
+
+    def apart(run, other, *more):
+        scene(run, other, *more)
+        other.close()
+
+    ui = tab()
+    policy = ui.page.goto(f"{ui.origin}/").headers.get("content-security-policy")
+    want(policy == POLICY, f"the policy is {policy}")
+    scene(people.first_user, ui)
+    scene(people.keyboard, ui)
+    api = Api(cluster.nodes[0], "alice")
+    for run in (*console_queues.SCENES, people.users, people.grants):
+        scene(run, ui, api)
+    bob = tab()
+    scene(people.guest, ui, bob, api)
+    bob.close()
+    scene(people.credentials, ui, api)
+    scene(people.foreign_page, ui, api)
+    apart(spanish, tab(1, locale="es-ES"), api)
+    apart(ailments, tab(), api)
+    scene(grow, ui, api, cluster)
+    scene(give_up, ui, api, cluster)
+    scene(a_node_dies, ui, tab(2), api, cluster)
+    scene(replace_it, ui, api, cluster)
+    apart(people.sign_out, ui, api)
+    apart(many_queues, tab(), api, options.queues)
+    apart(drain, tab(), api, cluster)
+
+
+def main():
+    parse = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parse.add_argument("binary")
+    parse.add_argument("--pictures", type=Path)
+    parse.add_argument("--from-disk", action="store_true")
+    parse.add_argument("--queues", type=int, default=10_000, help="100 to 10,000")
+    options = parse.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    try:
+        check_texts()
+        check_files()
+        axe = install_axe()
+        with Cluster(options.binary) as cluster, sync_playwright() as playwright:
+            browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+            walk(browser, cluster, options, axe)
+            browser.close()
+        want(all(COUNTS[name] for name in COUNTED), f"something was not tried: {COUNTS}")
+    except (Differs, Error, AssertionError) as error:
+        sys.exit(f"console: {error}")
+    print("console: " + ", ".join(f"{COUNTS[name]} {name}" for name in COUNTED))
+
+
+if __name__ == "__main__":
+    main()

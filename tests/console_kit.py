@@ -1,0 +1,338 @@
+"""What the scenes of tests/console.py share: a cluster, its API, and a browser page that notes every fault."""
+
+import base64
+import collections
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import catalog
+from playwright.sync_api import expect
+
+ROOT = Path(__file__).resolve().parent.parent
+FILES = ROOT / "src/api/console"
+AXE = "axe-core@4.14.1"
+PORT = catalog.PORT = int(os.environ.get("CONSOLE_PORT", "18420"))
+PHRASE = catalog.PHRASE
+WAIT_SECONDS = 90
+POLICY = ("default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
+          "base-uri 'none'; form-action 'none'; frame-ancestors 'none'")
+WIDE, NARROW = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
+HOSTILE = '<img src=x onerror="window.hacked=1">'
+LATER = re.compile("Too few nodes answer|too much to do|Another change of the cluster|is not ready|the node answers")
+
+COUNTS = collections.Counter()
+expect.set_options(timeout=WAIT_SECONDS * 1000)
+
+
+class Differs(Exception):
+    """Something is not as expected."""
+
+
+def want(ok, text):
+    if not ok:
+        raise Differs(text)
+
+
+def until(what, test):
+    """Waits until the test gives something, and returns that."""
+    end = time.monotonic() + WAIT_SECONDS
+    while not (found := test()):
+        want(time.monotonic() < end, f"{what}: not within {WAIT_SECONDS} s")
+        time.sleep(0.1)
+    return found
+
+
+def install_axe():
+    folder = ROOT / "target/console-axe"
+    flags = ["--silent", "--no-audit", "--no-fund", "--no-package-lock", "--ignore-scripts", "--prefer-offline"]
+    subprocess.run(["npm", "install", "--prefix", folder, *flags, AXE], check=True)
+    return (folder / "node_modules/axe-core/axe.min.js").read_text()
+
+
+class Cluster:
+    """Three nodes in three zones, without a user; gone, with their folders, at the end."""
+
+    def __init__(self, binary):
+        self.binary, self.folder = str(Path(binary).resolve()), tempfile.mkdtemp()
+        self.secret, self.nodes = base64.b64encode(os.urandom(32)).decode(), []
+
+    def add(self):
+        node = catalog.Node(self.binary, self.folder, len(self.nodes), self.secret)
+        node.env["TERTULIA_CLUSTER__ZONE"] = f"rack-{len(self.nodes) % 3 + 1}"
+        if len(self.nodes) >= 3:
+            # A later node names itself too, among three seeds.
+            node.env["TERTULIA_CLUSTER__SEEDS"] = ",".join(f"127.0.0.1:{at + 1}" for at in (PORT, PORT + 10, node.port))
+        self.nodes.append(node)
+        node.start()
+        return node
+
+    def __enter__(self):
+        try:
+            for _ in range(3):
+                self.add()
+            until("the nodes are ready", lambda: all(node.is_ready() for node in self.nodes))
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        for node in self.nodes:
+            node.kill()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+
+class Api:
+    """A user beside the browser, who prepares a scene and checks what a click has done."""
+
+    def __init__(self, node, name, register=False):
+        self.node, self.token = node, None
+        if register:
+            self("POST", "users", {"username": name, "password": PHRASE})
+        self.token = self("POST", "sessions", {"username": name, "password": PHRASE})["token"]
+
+    def answer(self, method, path, body=None, token=None, key=None):
+        client = catalog.Client(self.node, token or self.token)
+        client.head |= {"idempotency-key": key} if key else {}
+        try:
+            return client.call(method, f"/v1/{path}", body)
+        finally:
+            client.http.close()
+
+    def status(self, path, token=None):
+        return self.answer("GET", path, token=token)[0]
+
+    def __call__(self, method, path, body=None):
+        # A busy node may refuse, and a repeat must not send twice.
+        key = os.urandom(8).hex() if method == "POST" and path.endswith("/messages") else None
+
+        def answered():
+            status, text = self.answer(method, path, body, key=key)
+            return status not in (429, 503) and (status, text)
+        status, text = until(f"{method} {path}", answered)
+        want(status < 300, f"{method} {path}: {status}: {text[:300]}")
+        return json.loads(text) if text else None
+
+    def send(self, to, bodies, **fields):
+        for at in range(0, len(bodies), 100):
+            self("POST", f"{to}/messages", {"messages": [{"body": body} | fields for body in bodies[at:at + 100]]})
+
+    def lease(self, source, count, **wish):
+        """Exactly so many messages."""
+        found = []
+
+        def enough():
+            more = {"max_messages": min(100, count - len(found)), "wait_seconds": 5, "lease_seconds": 3600}
+            found.extend(self("POST", f"{source}/leases", more | wish)["messages"])
+            return len(found) == count
+        until(f"{count} messages of {source}", enough)
+        return found
+
+    def kill(self, source, count, reason, outcome="poison"):
+        release = [{"receipt": it["receipt"], "outcome": outcome, "reason": reason} for it in self.lease(source, count)]
+        self("POST", f"{source}/settlements", {"release": release})
+
+    def holds(self, source, **counts):
+        """Waits until a queue or subscription has these counts."""
+        until(f"{source} has {counts}", lambda: counts.items() <= self("GET", source)["stats"].items())
+
+
+class Ui:
+    """A tab with the console. Errors of the page, of its policy and requests to other hosts are faults."""
+
+    def __init__(self, browser, node, options, axe, locale="en-GB"):
+        self.origin, self.options, self.axe, self.faults = f"https://localhost:{node.port}", options, axe, []
+        self.context = browser.new_context(ignore_https_errors=True, viewport=WIDE, locale=locale)
+        self.context.set_default_timeout(WAIT_SECONDS * 1000)
+        if options.from_disk:
+            self.context.route(re.compile(r"^https://[^/]+/(console/.*)?$"), self.from_disk)
+        self.page = page = self.context.new_page()
+        self.main, self.dialog = page.locator("main"), page.locator("dialog[open]").last
+        page.on("pageerror", lambda error: self.faults.append(f"the page threw: {error}"))
+        page.on("console", self.logged)
+        page.on("request", self.requested)
+
+    @staticmethod
+    def from_disk(route):
+        name = urlsplit(route.request.url).path.removeprefix("/console").lstrip("/") or "index.html"
+        route.fulfill(path=FILES / name, headers={"content-security-policy": POLICY})
+
+    def logged(self, line):
+        # The browser logs each refusal of the API as an error; the scenes check those themselves.
+        refusal = line.text.startswith("Failed to load resource") and "/v1/" in line.location["url"]
+        # And it asks for the icon at each change of the address, also of a node that is dead.
+        icon = "net::ERR_" in line.text and line.location["url"].endswith("/icon.svg")
+        if line.type == "error" and not refusal and not icon:
+            self.faults.append(f"{line.text} ({line.location['url']})")
+
+    def requested(self, request):
+        if not request.url.removeprefix("blob:").startswith(self.origin):
+            self.faults.append(f"the page asked another host: {request.url}")
+
+    def check(self):
+        want(not self.faults, "; ".join(self.faults))
+
+    def close(self):
+        self.check()
+        self.context.close()
+
+    def go(self, address, title=None):
+        self.page.goto(f"{self.origin}/#/{address}")
+        if title:
+            self.at(title)
+
+    def at(self, title):
+        expect(self.page.get_by_role("heading", level=1)).to_have_text(title)
+
+    def sign_in(self, name, password=PHRASE):
+        self.fill({"User name": name, "Password": password})
+        self.press("Sign in")
+
+    def enter(self, api, address="", title="Overview"):
+        """Begins with a session that exists."""
+        self.go("")
+        self.page.evaluate("token => sessionStorage.setItem('tertulia.token', token)", api.token)
+        self.go(address)
+        self.page.reload()
+        self.at(title)
+
+    def scope(self):
+        """What a user can reach: the dialog on top, or else the page."""
+        return self.dialog if self.dialog.count() else self.page
+
+    def button(self, name):
+        return self.scope().get_by_role("button", name=name, exact=True)
+
+    def press(self, name):
+        self.button(name).click()
+
+    def follow(self, name):
+        self.main.get_by_role("link", name=name, exact=True).first.click()
+
+    def tab(self, name):
+        link = self.page.locator("nav.tabs").get_by_role("link", name=name)
+        link.click()
+        expect(link).to_have_attribute("aria-current", "page")
+
+    def fill(self, fields):
+        for label, value in fields.items():
+            self.scope().get_by_label(label, exact=True).fill(str(value))
+
+    def tick(self, label):
+        self.scope().get_by_label(label).check()
+
+    def open(self, name, fields=None):
+        """Presses a button that opens a dialog, and fills that in."""
+        before = self.page.locator("dialog[open]").count()
+        (self.button(name) if isinstance(name, str) else name).click()
+        expect(self.page.locator("dialog[open]")).to_have_count(before + 1)
+        self.fill(fields or {})
+
+    def leave(self, name="Close"):
+        before = self.page.locator("dialog[open]").count()
+        self.press(name)
+        expect(self.page.locator("dialog[open]")).to_have_count(before - 1)
+
+    def does(self, name, said):
+        """Presses a button, after which no dialog is open and the page says what was done."""
+        done = self.page.locator(".notice").filter(has_text=said)
+
+        def is_done():
+            self.dismiss()
+            self.press(name)
+            return self.ends_with(done)
+        until(name, is_done)
+        expect(self.page.locator("dialog[open]")).to_have_count(0)
+        COUNTS["actions"] += 1
+
+    def ends_with(self, wanted):
+        """Waits for `wanted`. False if a busy cluster says "later" instead: a user would try again."""
+        alert = self.page.locator("dialog[open] [role=alert], .notice [role=alert]")
+        expect(wanted.or_(alert).first).to_be_visible()
+        refusals = alert.all_inner_texts()
+        want(all(LATER.search(text) for text in refusals), f"refused: {refusals}")
+        return not refusals
+
+    def lists(self, text=None, rows=None):
+        """Messages are listed once, perhaps by a copy that lags: if they are not as expected, a user refreshes."""
+        def is_listed():
+            try:
+                if text:
+                    expect(self.main).to_contain_text(text, timeout=5000)
+                if rows is not None:
+                    expect(self.rows()).to_have_count(rows, timeout=5000)
+                return True
+            except AssertionError:
+                return self.press("Refresh")
+        until(f"a list with {text or rows}", is_listed)
+
+    def dismiss(self):
+        self.page.evaluate("document.querySelector('.notice button')?.click()")
+
+    def refused(self, name, said):
+        self.press(name)
+        self.refusal(said)
+
+    def refusal(self, said):
+        expect(self.scope().get_by_role("alert").filter(has_text=said).first).to_be_visible()
+        COUNTS["refusals"] += 1
+
+    def sees(self, *texts):
+        for text in texts:
+            expect(self.dialog if self.dialog.count() else self.main).to_contain_text(text)
+
+    def offers_not(self, *names):
+        for name in names:
+            expect(self.button(name).or_(self.main.get_by_role("link", name=name, exact=True))).to_have_count(0)
+            COUNTS["things not offered"] += 1
+
+    def row(self, text):
+        return self.main.get_by_role("row").filter(has_text=text)
+
+    def choose(self, body):
+        self.rows().filter(has=self.page.get_by_role("button", name=body, exact=True)).get_by_role("checkbox").check()
+
+    def rows(self):
+        return self.main.locator("tbody tr")
+
+    def audit(self, name):
+        """axe finds nothing in light at 1280 pixels and in dark at 390, and the page does not scroll sideways."""
+        page = self.page
+        expect(page.locator(".loading")).to_have_count(0)
+        if not page.evaluate("'axe' in window"):
+            page.evaluate(self.axe)
+        for size, scheme in ((NARROW, "dark"), (WIDE, "light")):
+            page.set_viewport_size(size)
+            page.emulate_media(color_scheme=scheme)
+            self.dismiss()
+            found = page.evaluate(AUDIT)
+            self.picture(f"{name}-{size['width']}")
+            want(not found, f"{name}, {scheme}, {size['width']} pixels: {found}")
+            COUNTS["runs of axe"] += 1
+        want(not page.evaluate("window.hacked || document.querySelector('img[src=x]')"), f"{name}: markup was run")
+        COUNTS["views"] += 1
+        self.check()
+
+    def picture(self, name):
+        if self.options.pictures:
+            self.page.screenshot(path=self.options.pictures / f"{name}.png", full_page=not self.dialog.count())
+
+
+# axe reads the page in many steps, and a refresh between them would show it a mixture.
+# So what a first run finds counts only if a second run finds something too.
+AUDIT = """async () => {
+  const run = async () => (await axe.run({ resultTypes: ["violations"], preload: false })).violations
+    .map(({ id, nodes }) => `${id}: ${nodes[0].html.slice(0, 200)} ${nodes[0].failureSummary}`);
+  const found = (await run()).length ? await run() : [];
+  for (const box of [document.documentElement, ...document.querySelectorAll("dialog, .card")]) {
+    if (box.scrollWidth > box.clientWidth + 1) found.push(`too wide: ${box.tagName} ${box.innerText.slice(0, 60)}`);
+  }
+  return found;
+}"""
