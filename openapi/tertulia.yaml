@@ -1711,7 +1711,7 @@ paths:
       - queues
       summary: Move messages into another queue
       description: |-
-        Into another queue of the same owner. You also need `receive` here and `send` there. A message gets a new id, and keeps its sender, its content and what is left of its delay and time to live; a dead letter becomes an ordinary message. Leased messages, those too large or too late for that queue, and later ones of their groups stay, and are in `skipped_count`. A message that is received during the call, or whose acknowledgement the answering replica has missed, comes in both queues. Repeat until `remaining_count` is 0.
+        Into another queue of the same owner. You also need `receive` here and `send` there. A message gets a new id, and keeps its sender, its content and what is left of its delay and time to live; a dead letter becomes an ordinary message. Leased messages, those too large or too late for that queue, and later ones of their groups stay, and are in `skipped_count`. A message that is received during the call, or whose acknowledgement the answering replica has missed, comes in both queues. Two moves at once into different queues may put a message into each. Repeat until `remaining_count` is 0.
 
         Needs: the right `manage` on the queue; owner and administrators have it.
       operationId: move_messages
