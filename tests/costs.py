@@ -1,0 +1,224 @@
+#!/usr/bin/env python3
+"""Measures what a message of 1 KiB costs three nodes on this machine. Nothing is judged.
+
+    tests/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
+        The loads below, by `tertulia bench`. The binaries take turns; prints medians, and ratios to the first binary.
+    tests/costs.py chart BINARY FILE.svg
+        CPU per message with few and many queues, and with a short and a long backlog.
+    tests/costs.py soak BINARY [--minutes N] [--backlog N]
+        80 % of the capacity for an hour, while a backlog rises and falls. Prints a line for each sixtieth of the time.
+
+CPU is that of the three nodes together, without the clients. Needs Linux. Ports: those of tests/ailments.py.
+"""
+
+import argparse, contextlib, itertools, json, os, signal, statistics, subprocess, tempfile, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import ailments
+from ailments import ask
+
+SIZE, QUEUES_PER_USER, CLIENTS = 1024, 10_000, 32
+LOADS = {
+    "sends": "--no-consume --in-flight 256",
+    "end-to-end": "--in-flight 128 --consumers 3",
+    "batches": "--no-consume --batch 100 --in-flight 16",
+    "16-in-flight": "--no-consume --in-flight 16",
+    "one-in-flight": "--no-consume --in-flight 1",
+    "100-per-second": "--rate 100 --consumers 1",
+}
+
+
+class Cluster:
+    """Three nodes with the user alice and her queue `q`."""
+
+    def __init__(self, binary):
+        self.binary, self.folder = os.path.realpath(binary), tempfile.TemporaryDirectory()
+
+    def __enter__(self):
+        try:
+            self.nodes = ailments.cluster(self.binary, self.folder.name, SHUTDOWN__NOTICE_SECONDS=0)
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        # A clean end, at which a program that collects profile data writes them.
+        for process in ailments.STARTED:
+            process.send_signal(signal.SIGTERM)
+        while ailments.STARTED:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                ailments.STARTED[-1].wait(30)
+            ailments.STARTED.pop().kill()
+        self.folder.cleanup()
+
+    def files(self, name):
+        return [Path(f"/proc/{node.process.pid}/{name}").read_text() for node in self.nodes]
+
+    def fields(self, file, name):
+        return [int(text.split(f"\n{name}:")[1].split()[0]) for text in self.files(file)]
+
+    def cpu_seconds(self):
+        ticks = sum(int(it) for text in self.files("stat") for it in text.rsplit(")")[-1].split()[11:13])
+        return ticks / os.sysconf("SC_CLK_TCK")
+
+    def used(self):
+        """Microseconds of CPU, flushes, and KB written by one node, since the start."""
+        flushes = sum(node.metrics()["tertulia_commits_total"] for node in self.nodes)
+        # The device's own count: that of a process takes in every page of a group of which one is written.
+        device = os.stat(self.folder.name).st_dev
+        sectors = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6]
+        return self.cpu_seconds() * 1e6, flushes, int(sectors) * 0.512 / 3
+
+    def bench(self, flags, seconds, queue="q"):
+        endpoints = [f"--endpoint=https://localhost:{node.port}" for node in self.nodes]
+        command = [self.binary, "bench", *endpoints, f"--ca={self.nodes[0].data}/ca.pem", f"--queue={queue}", "--json",
+                   f"--size={SIZE}", f"--seconds={seconds}", *flags.split()]
+        env = {"TERTULIA_BENCH_TOKEN": self.nodes[0].alice.removeprefix("Bearer "), "LLVM_PROFILE_FILE": os.devnull}
+        return json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout)
+
+    def each(self, work, items, clients=CLIENTS):
+        """Runs `work(must, item)` for all items, over so many connections to the nodes in turn."""
+        items, lock = iter(items), threading.Lock()
+
+        def take():
+            with lock:
+                return next(items, None)
+
+        def client(n):
+            with contextlib.closing(self.nodes[n % 3].client()) as connection:
+                def must(method, path, body, by=self.nodes[0].alice):
+                    for _ in range(100):
+                        status, answer = ask(connection, method, f"/v1/queues/{path}", body, by)
+                        if status != 503:
+                            break
+                        time.sleep(0.1)
+                    assert status < 300, f"{method} {path}: {status} {answer}"
+                    return answer
+                for item in iter(take, None):
+                    work(must, item)
+        with ThreadPoolExecutor(clients) as pool:
+            list(pool.map(client, range(clients)))
+
+
+def consume(must, queue, count, **more):
+    leased = must("POST", f"{queue}/leases", {"max_messages": count, "wait_seconds": 5}, **more)["messages"]
+    if leased:
+        must("POST", f"{queue}/settlements", {"ack": [it["receipt"] for it in leased]}, **more)
+
+
+def measure(binary, flags, seconds):
+    with Cluster(binary) as cluster:
+        cluster.bench(flags, 1)
+        before = cluster.used()
+        report = cluster.bench(flags, seconds)
+        cpu, flushes, written = ((now - then) / report["sent"] for now, then in zip(cluster.used(), before))
+    return {"CPU µs": cpu, "flushes": flushes, "KB/node": written, "sent/s": report["sends_per_second"],
+            "p50 ms": report["send_p50_ms"], "p99 ms": report["send_p99_ms"]}
+
+
+def table(options):
+    for load in options.loads.split(","):
+        rounds = [[measure(binary, LOADS[load], options.seconds) for binary in options.binaries]
+                  for _ in range(options.rounds)]
+        medians = [{name: statistics.median(run[name] for run in runs) for name in runs[0]} for runs in zip(*rounds)]
+        for binary, figures in zip(options.binaries, medians):
+            ratio = lambda name: f" ({figures[name] / medians[0][name]:.2f})" if figures is not medians[0] else ""
+            print(f"{load:<15} {binary}: " + ", ".join(f"{value:.4g} {name}{ratio(name)}" for name, value in figures.items()),
+                  flush=True)
+
+
+def round_trips(cluster, queues, count=8_000):
+    """Microseconds of CPU for a message that is sent, received and acknowledged by itself, in these queues in turn."""
+    def trip(must, target):
+        queue, by = target
+        must("POST", f"{queue}/messages", {"messages": [{"body": "x" * SIZE}]}, by=by)
+        consume(must, queue, 1, by=by)
+    turns = itertools.cycle(queues)
+    cluster.each(trip, itertools.islice(turns, count // 4))
+    before = cluster.cpu_seconds()
+    cluster.each(trip, itertools.islice(turns, count))
+    return (cluster.cpu_seconds() - before) * 1e6 / count
+
+
+def chart(options):
+    bars = []
+
+    def note(label, cost):
+        print(f"{label}: {cost:.0f} µs", flush=True)
+        bars.append((label, cost))
+    with Cluster(options.binary) as cluster:
+        one = [("q", cluster.nodes[0].alice)]
+        note("1 queue", round_trips(cluster, one))
+        owners = [cluster.nodes[0].user(f"owner{n}") for n in range(100_000 // QUEUES_PER_USER)]
+        queues = [(f"q{n}", owners[n // QUEUES_PER_USER]) for n in range(100_000)]
+        for made, count in ((0, 1_000), (1_000, 100_000)):
+            cluster.each(lambda must, it: must("PUT", it[0], {}, by=it[1]), queues[made:count])
+            note(f"{count:,} queues, one in use", round_trips(cluster, one))
+            note(f"{count:,} queues, used in turn", round_trips(cluster, queues[:count]))
+    with Cluster(options.binary) as cluster:
+        batch = {"messages": [{"body": "x" * SIZE}] * 100}
+        for sent, count in ((0, 1_000), (1_000, 1_000_000)):
+            cluster.each(lambda must, _: must("POST", "q/messages", batch), range((count - sent) // 100), 8)
+            note(f"{count:,} messages waiting", round_trips(cluster, [("q", cluster.nodes[0].alice)]))
+    scale = 400 / max(cost for _, cost in bars)
+    rows = "".join(
+        f'<text x="210" y="{64 + 28 * n}" text-anchor="end">{label}</text>'
+        f'<rect x="220" y="{50 + 28 * n}" width="{cost * scale:.0f}" height="18" fill="#3b6ea5"/>'
+        f'<text x="{228 + cost * scale:.0f}" y="{64 + 28 * n}">{cost:,.0f} µs</text>\n' for n, (label, cost) in enumerate(bars))
+    options.file.write_text(
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="710" height="{60 + 28 * len(bars)}" font-family="sans-serif" '
+        'font-size="13">\n<rect width="100%" height="100%" fill="white"/>\n<text x="16" y="26" font-weight="bold">'
+        f"CPU of three nodes for one message that is sent, received and acknowledged by itself</text>\n{rows}</svg>\n")
+
+
+def soak(options):
+    """The backlog rises in the first third of the time, falls in the second, and is gone in the last."""
+    step, each_step = options.minutes, options.backlog // 20
+    with Cluster(options.binary) as cluster, ThreadPoolExecutor(1) as beside:
+        cluster.nodes[0].must(201, "PUT", "/v1/queues/backlog", {})
+        fill = lambda: cluster.bench(f"--no-consume --batch 100 --rate {each_step // step}", step, "backlog")
+
+        def drain():
+            began, batches = time.monotonic(), each_step // 100
+
+            def paced(must, n):
+                time.sleep(max(0, began + step * n / batches - time.monotonic()))
+                consume(must, "backlog", 100)
+            cluster.each(paced, range(batches), 4)
+
+        def waiting():
+            return cluster.nodes[0].must(200, "GET", "/v1/queues/backlog")["stats"]["ready"]
+        rate = None
+        for n in range(60):
+            work = beside.submit(fill if n < 20 else drain if waiting() else lambda: None)
+            # The first step finds the capacity that is left beside the backlog's load.
+            report = cluster.bench(LOADS["end-to-end"] + f" --rate {rate or 0}", step)
+            rate = rate or int(0.8 * report["sends_per_second"])
+            work.result()
+            disk = max(sum(it.stat().st_blocks for it in Path(node.data).rglob("*")) for node in cluster.nodes) >> 11
+            print(f"{n + 1:2}: {waiting():9,} waiting, {max(cluster.fields('status', 'VmRSS')) >> 10:4} MiB of memory, "
+                  f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s, p50 {report['send_p50_ms']:6.1f} ms, "
+                  f"p99 {report['send_p99_ms']:6.1f} ms, {report['errors_total']} errors, {report['lost']} lost", flush=True)
+
+
+def main():
+    parse = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    verbs = parse.add_subparsers(required=True)
+    for run, arguments in {
+        table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5},
+                "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
+        chart: {"binary": {}, "file": {"type": Path}},
+        soak: {"binary": {}, "--minutes": {"type": int, "default": 60}, "--backlog": {"type": int, "default": 5_000_000}},
+    }.items():
+        verb = verbs.add_parser(run.__name__)
+        verb.set_defaults(run=run)
+        for name, how in arguments.items():
+            verb.add_argument(name, **how)
+    options = parse.parse_args()
+    options.run(options)
+
+
+if __name__ == "__main__":
+    main()
