@@ -13,9 +13,11 @@ use std::io;
 
 /// What the first page has twice, in front of the store's id: in each of its halves.
 const MAGIC: [u8; 16] = *b"tertulia journal";
-/// An fsync that allocates blocks takes twice as long. So a record of up to this size, which would notice, has
-/// [`FILL_BYTES`] of zeros written behind it when it comes to new blocks.
-const SHORT_BYTES_MAX: usize = 32 << 10;
+/// An fsync that allocates blocks takes twice as long. Records of up to this size would notice. So the last of
+/// [`SHORT_RUN`] in a row has [`FILL_BYTES`] of zeros written behind it when it comes to new blocks.
+const SHORT_BYTES_MAX: usize = 16 << 10;
+/// Under load short records come between long ones, and zeros would only double the bytes written.
+const SHORT_RUN: u32 = 16;
 const FILL_BYTES: u64 = 256 << 10;
 
 /// A segment's place in the file, from 0.
@@ -170,6 +172,8 @@ pub(super) struct Appender {
     at: u64,
     next_record: u64,
     is_sealed: bool,
+    /// How many of the last records in a row were short.
+    short_run: u32,
 }
 
 impl Appender {
@@ -177,7 +181,7 @@ impl Appender {
     pub(super) fn new(journal: Journal, position: &JournalPosition) -> Self {
         let current = FilledSegment { segment: position.open[0], filled: 0 };
         let next_record = position.next_record;
-        Self { journal, current, previous: None, at: 0, next_record, is_sealed: true }
+        Self { journal, current, previous: None, at: 0, next_record, is_sealed: true, short_run: 0 }
     }
 
     pub(super) fn next_record(&self) -> u64 {
@@ -206,7 +210,9 @@ impl Appender {
         let offset = self.journal.start_of(self.current.segment) + self.at;
         let mut bytes = record::encode(&self.journal.id, self.next_record, changes, offset);
         let end = self.at + bytes.len() as u64;
-        if end >= self.current.filled && bytes.len() <= SHORT_BYTES_MAX {
+        let is_short = bytes.len() <= SHORT_BYTES_MAX;
+        self.short_run = if is_short { self.short_run.saturating_add(1) } else { 0 };
+        if end >= self.current.filled && self.short_run >= SHORT_RUN {
             self.current.filled = (end + FILL_BYTES).min(self.journal.segment_bytes);
             bytes.resize((self.current.filled - self.at) as usize, 0);
         }

@@ -226,3 +226,19 @@ async fn reads_find_what_was_committed_wherever_it_lies_by_now() {
     reader.join().unwrap();
     assert!(contents(&open(&disk).unwrap()) == model);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn zeros_are_written_ahead_only_for_a_run_of_short_commits() {
+    let disk = FaultDisk::new();
+    let store = start(open_with(&disk, 4 << 20).unwrap(), 0, 0);
+    let zeros = || files_of(&disk.image())[1].iter().rev().take_while(|byte| **byte == 0).count();
+    for n in 0..20 {
+        commit(&store, [message(n)]).await;
+        assert!(zeros() < 4_096, "commit {n}");
+        commit(&store, (100..120).map(message)).await;
+    }
+    for n in 0..16 {
+        commit(&store, [message(n)]).await;
+    }
+    assert!(zeros() > 100_000);
+}
