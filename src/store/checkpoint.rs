@@ -24,7 +24,8 @@ type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 /// Which changes a checkpoint gets.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Checkpoint {
-    /// A commit that bypasses the journal, such as one too large for a segment. The tables lack nothing else.
+    /// Changes that bypass the journal: a commit too large for a segment, before which the tables are brought up to
+    /// date, or a step of a sweep.
     Direct,
     /// Those of the first open segment; the second one is being written.
     SegmentEnd { next_record: u64, room: DiskRoom },

@@ -9,6 +9,7 @@ use super::memtable::{Changes, Memtable, TableChanges};
 use super::mirror::RowCopy;
 use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch, is_below, is_from};
 use super::{OpenError, ReadError, ScannedRow, Table};
+use crate::base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
 };
@@ -183,6 +184,38 @@ impl Rows {
             Ok(messages)
         };
         self.read(table, |_| (), sift).unwrap_or_default()
+    }
+
+    /// Removals of the tables' sound rows with a prefix, from a key on and as many as suit one checkpoint; and the
+    /// next such key. If more than rows is damaged there are none: a scan reports that.
+    pub(super) fn removals(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        from: &[u8],
+    ) -> (TableChanges, Option<Vec<u8>>) {
+        let list = |transaction: &ReadTransaction, ()| {
+            let rows = snapshot(transaction, RowCopy::Table, table)?;
+            let (mut found, mut bytes) = (TableChanges::new(), 0);
+            for entry in rows.range::<&[u8]>(from..).map_err(|e| read_error(table, e))? {
+                let (key, stored) = entry.map_err(|e| read_error(table, e))?;
+                let (key, stored) = (key.value(), stored.value());
+                if codec::parse(key, stored).is_none() || key < from {
+                    continue;
+                }
+                if !key.starts_with(prefix) {
+                    break;
+                }
+                if found.len() == MEMTABLE_ROWS_MAX || bytes >= COMMIT_BYTES_MAX {
+                    // A damaged page may be out of order: the next step must not begin where this one did.
+                    return Ok((found, (key > from).then(|| key.to_vec())));
+                }
+                found.insert(key.to_vec(), None);
+                bytes += stored.len();
+            }
+            Ok((found, None))
+        };
+        self.read(table, |_| (), list).unwrap_or_default()
     }
 
     /// Makes a commit visible that is durable in the journal; returns how many rows its segment has changed by now.

@@ -48,7 +48,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
-use writer::{StoreState, Submission, Writer, WriterCommand};
+use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
 
 /// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -369,6 +369,26 @@ impl Store {
     /// A ticket that resolves when all that was submitted before is durable.
     pub fn barrier(&self) -> Ticket {
         self.send(None, Vec::new(), true)
+    }
+
+    /// Removes the rows whose keys begin with `prefix` from the tables, in steps between checkpoints. Nothing is
+    /// written to the journal, and no payload is read. For rows that nobody needs any more: after a crash any of them
+    /// may be left. Rows of recent commits and damaged rows stay, for [`RowOp::Delete`].
+    ///
+    /// # Errors
+    /// [`StoreClosed`].
+    pub async fn sweep(&self, table: Table, prefix: &[u8]) -> Result<(), StoreClosed> {
+        assert_ne!(table, Table::Node, "the node's own rows have a mirror");
+        let mut from = Some(prefix.to_vec());
+        while let Some(key) = from {
+            let (done, rest) = oneshot::channel();
+            let step = SweepStep { table, prefix: prefix.to_vec(), from: key, done };
+            self.messages.send(WriterCommand::Sweep(step)).map_err(|_| StoreClosed)?;
+            // The writer seals its last record only when nothing is queued behind a submission.
+            self.barrier().await?;
+            from = rest.await.map_err(|_| StoreClosed)?;
+        }
+        Ok(())
     }
 
     fn send(&self, admission: Option<Admission>, ops: Vec<RowOp>, is_note: bool) -> Ticket {

@@ -32,9 +32,19 @@ pub(super) struct Submission {
     pub(super) done: oneshot::Sender<u64>,
 }
 
+/// One transaction of [`super::Store::sweep`].
+pub(super) struct SweepStep {
+    pub(super) table: Table,
+    pub(super) prefix: Vec<u8>,
+    pub(super) from: Vec<u8>,
+    /// Gets the key at which the next step begins, if one is needed.
+    pub(super) done: oneshot::Sender<Option<Vec<u8>>>,
+}
+
 /// A message to the writer.
 pub(super) enum WriterCommand {
     Submit(Submission),
+    Sweep(SweepStep),
     /// Take no more, commit what was submitted, close the file.
     Close,
 }
@@ -79,6 +89,17 @@ impl StoreState {
         metrics::histogram!("tertulia_checkpoint_seconds").record(began.elapsed().as_secs_f64());
         Some(by)
     }
+
+    /// Removes as many rows as a checkpoint may change; `None`: that has failed, and the store with it.
+    fn sweep(&self, mut by: Checkpointer, step: SweepStep) -> Option<Checkpointer> {
+        let SweepStep { table, prefix, from, done } = step;
+        let (removals, rest) = self.rows.removals(table, &prefix, &from);
+        if !removals.is_empty() {
+            by = self.checkpoint(by, &Changes::from([(table, removals)]), Checkpoint::Direct)?;
+        }
+        let _ = done.send(rest);
+        Some(by)
+    }
 }
 
 /// A checkpoint for the thread that runs them.
@@ -111,7 +132,7 @@ pub(super) struct Writer {
     stamp: Stamper,
     appender: Appender,
     segment: ActiveSegment,
-    /// Brings the checkpointer back when it is idle. So there is never more than one job.
+    /// Brings the checkpointer back when its last job has ended.
     checkpointer: oneshot::Receiver<Option<Checkpointer>>,
     jobs: mpsc::UnboundedSender<CheckpointJob>,
     /// The next submission, when it did not fit into the batch before it.
@@ -298,6 +319,10 @@ impl Writer {
     fn open_message(&mut self, message: WriterCommand) -> Option<Submission> {
         match message {
             WriterCommand::Submit(submission) => Some(submission),
+            WriterCommand::Sweep(step) => {
+                self.after_last_job(move |shared, by| shared.sweep(by, step));
+                None
+            }
             WriterCommand::Close => {
                 // What was sent before still comes; what is sent from now on is refused.
                 self.queue.close();
@@ -370,16 +395,27 @@ impl Writer {
             next_record: self.appender.next_record(),
             room: self.shared.space.room_for(self.shared.rows.journal.segment_bytes),
         };
-        let (shared, changes, (done, checkpointer)) =
-            (self.shared.clone(), self.shared.rows.freeze(), oneshot::channel());
-        self.checkpointer = checkpointer;
-        let job = move || {
-            let by = shared.checkpoint(by, &changes, kind);
+        let changes = self.shared.rows.freeze();
+        self.checkpointer = idle(by);
+        self.after_last_job(move |shared, by| shared.checkpoint(by, &changes, kind));
+        Ok(())
+    }
+
+    /// Has the thread of the checkpoints run a job. If an earlier job has failed, it is dropped.
+    fn after_last_job(
+        &mut self,
+        job: impl FnOnce(&StoreState, Checkpointer) -> Option<Checkpointer> + Send + 'static,
+    ) {
+        let (shared, (done, next)) = (self.shared.clone(), oneshot::channel());
+        let mut last = std::mem::replace(&mut self.checkpointer, next);
+        // If the thread is gone, so is `done`, and the next checkpoint fails.
+        let _ = self.jobs.send(Box::new(move || {
+            // Jobs run one after the other, so the last one has ended.
+            let by = last.try_recv().ok().flatten().and_then(|by| job(&shared, by));
             // The files have to be unlocked by the time a closing writer ends.
             drop(shared);
             let _ = done.send(by);
-        };
-        self.jobs.send(Box::new(job)).map_err(|_| CHECKPOINT_FAILED.to_owned())
+        }));
     }
 
     /// Waits until the tables lack nothing of the journal, and takes the checkpointer.

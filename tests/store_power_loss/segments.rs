@@ -242,3 +242,67 @@ async fn zeros_are_written_ahead_only_for_a_run_of_short_commits() {
     }
     assert!(zeros() > 100_000);
 }
+
+/// A store whose tables have so many messages under the prefix 1, and 300 each under 0 and 2 in the same segments.
+async fn with_three_ranges(count: u32) -> FaultDisk {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    let key = |prefix: u8, n: u32| [&[prefix][..], &n.to_be_bytes()].concat();
+    for n in 0..count.div_ceil(50) {
+        let ended = (n * 50..n * 50 + 50).map(|n| put(Table::Messages, &key(1, n), &[7; 100]));
+        let others = [0, 2].map(|prefix| put(Table::Messages, &key(prefix, n), &body(n)));
+        commit(&store, ended.chain(others.into_iter().filter(|_| n < 300))).await;
+    }
+    store.close().await;
+    FaultDisk::with_image(disk.image())
+}
+
+fn outside_the_range(mut rows: Model) -> Model {
+    rows.retain(|(_, key), _| key[0] != 1);
+    rows
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sweep_removes_its_range_without_a_commit_or_a_read_of_a_payload() {
+    let disk = with_three_ranges(40_000).await;
+    let (opened, before) = (open(&disk).unwrap(), disk.journal_bytes());
+    let others = outside_the_range(contents(&opened));
+    let store = start(opened, 0, 0);
+    disk.fail_journal_reads(true);
+    store.sweep(Table::Messages, &[1]).await.unwrap();
+    disk.fail_journal_reads(false);
+    assert_eq!(store.commit_number(), 0);
+    let after = disk.power_loss(0);
+    assert!(others.len() == 600 && contents(&open(&after).unwrap()) == others);
+    assert!(after.journal_bytes() < before / 2, "free segments go back to the disk");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r6_a_power_cut_during_a_sweep_costs_no_other_row() {
+    let image = with_three_ranges(20_000).await.image();
+    let (mut unfinished, mut finished) = (0, 0);
+    for seed in 0..40 {
+        let disk = FaultDisk::with_image(image.clone());
+        let opened = open(&disk).unwrap();
+        let mut wanted = outside_the_range(contents(&opened));
+        let store = start(opened, 0, 0);
+        disk.cut_power_after(1 + seed * seed);
+        // Segments end meanwhile, and those that the sweep frees are used again.
+        let write = async {
+            for n in 0..200 {
+                let ops = vec![put(Table::Messages, &[3, n], &[n; 20_000])];
+                match submit(&store, WriteClass::Growth, ops.clone()).unwrap().await {
+                    Ok(_) => apply(&mut wanted, &ops),
+                    Err(_) => break,
+                }
+            }
+        };
+        let (swept, ()) = tokio::join!(store.sweep(Table::Messages, &[1]), write);
+        let left = contents(&open(&disk.power_loss(seed)).unwrap());
+        assert!(wanted.iter().all(|(key, value)| left.get(key) == Some(value)), "seed {seed}");
+        assert!(swept.is_err() || left.keys().all(|(_, key)| key[0] != 1), "seed {seed}");
+        *(if swept.is_ok() { &mut finished } else { &mut unfinished }) += 1;
+    }
+    println!("store: {unfinished} power cuts during a sweep, {finished} after it");
+    assert!(unfinished > 0 && finished > 0);
+}

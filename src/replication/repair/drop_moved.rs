@@ -112,7 +112,7 @@ impl Repairer {
     /// Removes all rows of a stream. If it `goes_on`, the first commit marks it as half removed.
     async fn remove_rows(&self, stream: Generation, mut goes_on: bool) -> Result<(), &'static str> {
         let replica = &self.replica;
-        let store = replica.store().clone();
+        let (store, mut is_swept) = (replica.store().clone(), false);
         loop {
             store.barrier().await.map_err(|_| "the store has failed")?;
             let reader = store.clone();
@@ -122,10 +122,15 @@ impl Repairer {
             if ops.is_empty() {
                 return Ok(());
             }
+            let is_large = ops.len() >= SHED_ROWS;
             if std::mem::take(&mut goes_on) {
                 ops.push(damaged::mark(stream));
             }
             self.delete_rows(ops).await?;
+            // Only now: the mark is durable. For a few rows a commit is cheaper than a transaction of the tables.
+            if is_large && !std::mem::replace(&mut is_swept, true) {
+                scan::sweep(&store, stream).await.map_err(|_| "the store has failed")?;
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use crate::protocol::lease::{Attempt, GrantRow};
 use crate::protocol::stream::{
     Identity, Loaded, Mark, Place, ReaderMeta, Sizes, StreamKind, StreamMeta,
 };
-use crate::store::{ReadError, Row, RowOp, Store, Table};
+use crate::store::{ReadError, Row, RowOp, Store, StoreClosed, Table};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::ops::Bound;
@@ -349,6 +349,17 @@ const OF_STREAMS: [Table; 8] = [
     Table::Attempts,
     Table::Streams,
 ];
+
+/// Removes the bulk of a stream's rows, but not the stream itself; [`deletions`] finds the rest.
+///
+/// # Errors
+/// [`StoreClosed`].
+pub async fn sweep(store: &Store, stream: Generation) -> Result<(), StoreClosed> {
+    for table in OF_STREAMS.into_iter().filter(|table| *table != Table::Streams) {
+        store.sweep(table, &stream.0).await?;
+    }
+    Ok(())
+}
 
 /// Up to `limit` deletions of a stream's rows, and those of damaged ones on the way; the last ones
 /// remove the stream itself. Empty: nothing is left.

@@ -292,3 +292,23 @@ async fn a_queue_is_not_created_for_a_deleted_owner() {
     let key = queue_key(&QueueName::parse("q").unwrap());
     assert!(broker.records.catalog.live(&key).is_none());
 }
+
+#[tokio::test]
+async fn the_rows_of_a_large_deleted_queue_do_not_go_through_the_journal() {
+    use crate::broker::{Body, Durability, Messages, OutgoingMessage};
+    use crate::replication::replica::scan::deletions;
+    let (broker, _, ana, _) = scene().await;
+    broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    let stream = queue_record(&broker, "q").generation;
+    for _ in 0..300 {
+        let batch = (0..100).map(|_| OutgoingMessage::of(Body::Text("x".into()))).collect();
+        broker.messages.send(&ana, "q", batch, Durability::Quorum, None).await.unwrap();
+    }
+    broker.objects.delete_queue(&ana, "q", Messages::Discard, None).await.unwrap();
+    let store = broker.objects.coordinator.replica().store();
+    let before = store.commit_number();
+    assert_eq!(broker.objects.finish_deletions().await, None);
+    assert_eq!(deletions(store, stream, 1).unwrap(), []);
+    let commits = store.commit_number() - before;
+    assert!(commits < 10, "{commits}: row by row it takes 30");
+}
