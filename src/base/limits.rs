@@ -343,6 +343,8 @@ pub const STEP_BACK_AFTER: Duration = Duration::from_secs(2);
 pub const HANDOVER_IDLE_STREAMS_AT_ONCE: usize = 256;
 /// Queues and topics with open messages that a new replica copies at once.
 pub const HANDOVER_STREAMS_AT_ONCE: usize = 16;
+/// How long a receiver that may wait puts off its first try, while its node has no message for it.
+pub const FIRST_TRY_DELAY: Duration = Duration::from_millis(20);
 /// Rows of a stream that a node no longer has to keep, removed in one commit.
 pub const SHED_ROWS: usize = 1_000;
 /// The greatest weight of a member: its share of the copies, where another member has 1.

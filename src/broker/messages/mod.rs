@@ -34,6 +34,7 @@ use crate::replication::operations::Operations;
 use crate::replication::quorum::coordinator::Coordinator;
 use crate::security::{Keys, ReceiptSealer};
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 /// Takes messages in, hands them out, and moves them along links.
@@ -55,6 +56,8 @@ pub struct Messaging {
     consumers: consumers::LeaseHolders,
     /// Places for receivers that wait.
     waits: Shares<UserId>,
+    /// Places for receivers that put off their first try.
+    delays: Semaphore,
     memory: Memory,
     meters: usage::Meters,
 }
@@ -83,6 +86,7 @@ impl Messaging {
             stopping: parts.stopping.clone(),
             consumers: consumers::LeaseHolders::default(),
             waits: Shares::new(RECEIVERS_WAITING_MAX),
+            delays: Semaphore::new(receive::DELAYED_RECEIVERS_MAX),
             memory: memory.clone(),
             meters: usage::Meters::default(),
         }

@@ -11,6 +11,7 @@ use crate::message::envelope::Content;
 use crate::protocol::op::SettleAction;
 use crate::protocol::stream::MessageId;
 use crate::replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
+use crate::replication::operations::wait::Listening;
 use crate::replication::replica::stream_cell::Side;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
@@ -23,6 +24,9 @@ const CONTENDED: Refusal = Refusal::Overloaded { why: "others got every message 
 /// The refusal of a receiver that would have to wait.
 const CROWDED: Refusal =
     Refusal::Overloaded { why: "you have your share of the receivers that may wait" };
+
+/// Receivers that put off their first try at once; others try at once. Each keeps the slot of its request meanwhile.
+pub(super) const DELAYED_RECEIVERS_MAX: usize = 64;
 
 /// What a receiver wants.
 #[derive(Clone, Debug, Default)]
@@ -112,6 +116,9 @@ impl Messaging {
         // A pause may end before the receiver listens, so a paused source is read again.
         let mut judged =
             (!reading.is_paused).then(|| Reading { stream: reading.stream.anew(), ..reading });
+        if self.await_first(&request, &listening).await {
+            judged = None;
+        }
         let mut place = None;
         loop {
             let mut news = Box::pin(listening.bell().notified());
@@ -152,6 +159,20 @@ impl Messaging {
                 () = self.stopping.cancelled() => return Ok(Vec::new()),
             }
         }
+    }
+
+    /// Waits a moment for a message if this node has none, and returns whether it has waited. A try would only ask
+    /// the other replicas whether the queue is really empty [R26], which is needless if the next message comes soon.
+    async fn await_first(&self, request: &ReceiveRequest, listening: &Listening) -> bool {
+        let mut news = std::pin::pin!(listening.bell().notified());
+        news.as_mut().enable();
+        let may_wait = request.wait_seconds > 0 && request.key.is_none();
+        let place =
+            self.delays.try_acquire().ok().filter(|_| may_wait && listening.has_none_here());
+        if place.is_some() {
+            let _ = tokio::time::timeout(limits::FIRST_TRY_DELAY, news).await;
+        }
+        place.is_some()
     }
 
     async fn look(
@@ -360,6 +381,22 @@ mod tests {
         });
         idles.await.unwrap();
         receive
+    }
+
+    #[tokio::test]
+    async fn a_receiver_that_may_wait_makes_no_try_in_vain_if_a_message_comes_at_once() {
+        use futures_util::FutureExt as _;
+        let broker = broker();
+        let ana = user(&broker, "ana").await;
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        send(&broker, &ana, "first").await;
+        let q = Source::Queue("q");
+        let in_vain = || panic!("a try has found nothing");
+        broker.messages.receive(&ana, q, wait(), in_vain).await.unwrap();
+        let mut receiving = Box::pin(broker.messages.receive(&ana, q, wait(), in_vain));
+        assert!((&mut receiving).now_or_never().is_none());
+        send(&broker, &ana, "second").await;
+        assert_eq!(receiving.await.unwrap().len(), 1);
     }
 
     async fn soon<T>(task: tokio::task::JoinHandle<T>) -> T {

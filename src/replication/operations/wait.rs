@@ -5,6 +5,7 @@ use super::wire::{Forwarded, Forwardee};
 use crate::base::ids::{NodeId, SubscriptionId};
 use crate::base::limits::WATCH_TIME;
 use crate::protocol::op::ReplicaRefusal;
+use crate::protocol::stream::Stream;
 use crate::replication::quorum::coordinator::StreamRef;
 use crate::replication::quorum::routing::Route;
 use crate::replication::replica::stream_cell::{Bell, Side, StreamCell};
@@ -35,6 +36,15 @@ impl Listening {
     #[must_use]
     pub fn bell(&self) -> &tokio::sync::Notify {
         &self.bell.news
+    }
+
+    /// Whether this node's replica has no message for the receiver. Other replicas may have one.
+    #[must_use]
+    pub fn has_none_here(&self) -> bool {
+        let has_none = |stream: &mut Stream| {
+            !stream.has_ready(self.reader) && stream.unread_after(self.reader).is_none()
+        };
+        self.side == Side::Ready && self.cell.as_ref().is_some_and(|cell| cell.decide(has_none))
     }
 
     /// Whether the bell may never ring again: it belongs to this node's replica, and new messages now go to
