@@ -6,7 +6,7 @@ use crate::broker::cursors::{List, page_limit};
 use crate::broker::objects::name_of;
 use crate::broker::{BrokerResult, Caller, Page};
 use crate::protocol::record::{Kind, Record, RecordKey, Value};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// What a row of the table stands for.
@@ -103,11 +103,14 @@ pub struct BacklogPage {
     pub age_ms: u64,
 }
 
-/// A record that the caller may see, and the queues or subscriptions whose counts make its row.
+type KeyedRecord = (RecordKey, Arc<Record>);
+
+/// A record that the caller may see.
 struct Visible {
     key: RecordKey,
     record: Arc<Record>,
-    readers: Vec<Generation>,
+    /// Those whose counts make the row of a topic.
+    subscriptions: Option<Vec<Generation>>,
 }
 
 impl Backlogs {
@@ -130,74 +133,90 @@ impl Backlogs {
         let parts: [&[u8]; 3] = [b"backlogs", &choices, search.as_bytes()];
         let list = List::new(&parts);
         let after = list.after(&self.keys, query.cursor.as_deref())?;
-        let mut visible = self.visible(by, query.kind);
+        // With many queues each walk over the catalog takes milliseconds, so one serves both needs.
+        let queues = self.all(Kind::Queue);
+        let dead_letter_queues =
+            dead_letter_queues(queues.iter().chain(&self.all(Kind::Subscription)));
+        let mut visible = self.visible(by, query.kind, queues);
         visible.retain(|it| {
             search.is_empty() || name_of(&it.key).to_ascii_lowercase().contains(&search)
         });
-        let (total, dead_letter_queues) = (visible.len(), self.dead_letter_queues());
-        let told = self.told();
+        let (total, told) = (visible.len(), self.told());
         let now = (self.clock.wall_ms(), self.age_ms());
-        let rows = visible.iter().filter_map(|it| row(&told, it, &dead_letter_queues, now));
-        let ranked = rows.map(|row| (row.rank(query.sort), row));
-        let mut ranked: Vec<_> = ranked.filter(|(rank, _)| Some(rank) > after.as_ref()).collect();
+        // The page, and one row that tells whether another page follows.
+        let mut first = BTreeMap::new();
+        for row in visible.into_iter().filter_map(|it| row(&told, &it, &dead_letter_queues, now)) {
+            let rank = row.rank(query.sort);
+            let is_beyond = first.len() > limit && first.keys().next_back() < Some(&rank);
+            if !is_beyond && Some(&rank) > after.as_ref() {
+                first.insert(rank, row);
+            }
+            if first.len() > limit + 1 {
+                first.pop_last();
+            }
+        }
         let age_ms = now.1.saturating_sub(told.round_ms);
         drop(told);
-        ranked.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        let rows = ranked.into_iter().take(limit + 1).map(|(_, row)| row).collect();
+        let rows = first.into_values().collect();
         let page = list.page(&self.keys, rows, limit, |row| row.rank(query.sort));
         Ok(BacklogPage { page, total, age_ms })
     }
 
     /// The queues and subscriptions that the caller may see; `None`: all.
     pub(super) fn seen_by(&self, by: &Caller) -> Option<Vec<Generation>> {
-        let some = || self.visible(by, None).iter().map(|it| it.record.generation).collect();
-        (!self.access.is_admin(by)).then(some)
+        let some = || self.visible(by, None, self.all(Kind::Queue));
+        (!self.access.is_admin(by)).then(|| some().iter().map(|it| it.record.generation).collect())
     }
 
-    fn visible(&self, by: &Caller, kind: Option<BacklogKind>) -> Vec<Visible> {
-        let alone = |(key, record): (RecordKey, Arc<Record>)| Visible {
-            readers: vec![record.generation],
-            key,
-            record,
-        };
-        let has_a_right = |_: &RecordKey, record: &Record| match &record.value {
+    fn all(&self, kind: Kind) -> Vec<KeyedRecord> {
+        self.catalog.page(kind, b"", None, usize::MAX, &|_, _| true)
+    }
+
+    /// `queues` are all that exist.
+    fn visible(
+        &self,
+        by: &Caller,
+        kind: Option<BacklogKind>,
+        queues: Vec<KeyedRecord>,
+    ) -> Vec<Visible> {
+        let alone = |(key, record): KeyedRecord| Visible { key, record, subscriptions: None };
+        let has_a_right = |(_, record): &KeyedRecord| match &record.value {
             Value::Queue(queue) => self.access.require_any(by, queue).is_ok(),
             Value::Topic(topic) => self.access.require_any(by, topic).is_ok(),
             _ => false,
         };
-        let with_rights = |kind| self.catalog.page(kind, b"", None, usize::MAX, &has_a_right);
         if kind == Some(BacklogKind::Topic) {
-            let summed = |(key, record): (RecordKey, Arc<Record>)| {
+            let summed = |(key, record): KeyedRecord| {
                 let seen = self.objects.subscriptions_seen(by, &record).into_iter();
-                Visible { readers: seen.map(|(_, it)| it.generation).collect(), key, record }
+                let subscriptions = Some(seen.map(|(_, it)| it.generation).collect());
+                Visible { key, record, subscriptions }
             };
-            return with_rights(Kind::Topic).into_iter().map(summed).collect();
+            return self.all(Kind::Topic).into_iter().filter(has_a_right).map(summed).collect();
         }
         let mut visible = Vec::new();
         if kind != Some(BacklogKind::Subscription) {
-            visible.extend(with_rights(Kind::Queue).into_iter().map(alone));
+            visible.extend(queues.into_iter().filter(has_a_right).map(alone));
         }
         if kind != Some(BacklogKind::Queue) {
             // A creator sees its subscription also without a right on the topic.
-            for (_, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
+            for (_, topic) in self.all(Kind::Topic) {
                 visible.extend(self.objects.subscriptions_seen(by, &topic).into_iter().map(alone));
             }
         }
         visible
     }
+}
 
-    /// The owners and names of the queues that take dead letters.
-    fn dead_letter_queues(&self) -> BTreeSet<(UserId, String)> {
-        let target = |record: &Record| match &record.value {
-            Value::Queue(queue) => Some((queue.owner, queue.config.dead_letter.clone()?)),
-            Value::Subscription(it) => Some((it.owner, it.config.dead_letter.clone()?)),
-            _ => None,
-        };
-        let has_target = |_: &RecordKey, record: &Record| target(record).is_some();
-        let of_kind = |kind| self.catalog.page(kind, b"", None, usize::MAX, &has_target);
-        let sources = [Kind::Queue, Kind::Subscription].into_iter().flat_map(of_kind);
-        sources.filter_map(|(_, record)| target(&record)).collect()
-    }
+/// The owners and names of the queues that take the dead letters of some queues and subscriptions.
+fn dead_letter_queues<'a>(
+    sources: impl Iterator<Item = &'a KeyedRecord>,
+) -> BTreeSet<(UserId, String)> {
+    let target = |(_, record): &KeyedRecord| match &record.value {
+        Value::Queue(queue) => Some((queue.owner, queue.config.dead_letter.clone()?)),
+        Value::Subscription(it) => Some((it.owner, it.config.dead_letter.clone()?)),
+        _ => None,
+    };
+    sources.filter_map(target).collect()
 }
 
 /// The row of a record. `now` is the wall time and the node's age, in ms.
@@ -213,7 +232,9 @@ fn row(
         Value::Subscription(it) => (BacklogKind::Subscription, it.owner, it.config.paused),
         _ => return None,
     };
-    let (name, series) = (name_of(&visible.key), told.series(Some(&visible.readers)));
+    let own = [visible.record.generation];
+    let series = told.series(Some(visible.subscriptions.as_deref().unwrap_or(&own)));
+    let name = name_of(&visible.key);
     let sample = told.present(&series, wall_ms);
     let takes_dead_letters =
         kind == BacklogKind::Queue && dead_letter_queues.contains(&(owner, name.clone()));
