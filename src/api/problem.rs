@@ -306,9 +306,10 @@ fn from_state(refusal: Refusal) -> Problem {
         Refusal::WouldLoseData(AtRisk { count, names }) => Problem::new(
             codes::WOULD_LOSE_DATA,
             format!(
-                "{count} queues and topics ({}) may lose their latest messages: most of their copies are on nodes \
+                "the latest messages of {}{} may be lost: most of their copies are on nodes \
                  that do not answer; start these nodes again, or accept the loss with accept_loss",
-                names[..names.len().min(3)].join(", ") + if count > 3 { ", …" } else { "" }
+                names[..names.len().min(3)].join(", "),
+                if count > 3 { format!(" and {} more", count - 3) } else { String::new() }
             ),
         ),
         Refusal::PreconditionFailed => {
