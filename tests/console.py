@@ -24,7 +24,8 @@ from pathlib import Path
 import catalog
 import console_people as people
 import console_queues
-from console_kit import COUNTS, FILES, POLICY, ROOT, Api, Cluster, Differs, Ui, expect, install_axe, until, want
+from console_kit import COUNTS, FILES, POLICY, ROOT, WIDE, Api, Cluster, Differs, Ui
+from console_kit import expect, install_axe, joined, until, want
 from playwright.sync_api import Error, sync_playwright
 from swagger_ui import CHROMIUM, FLAGS
 
@@ -62,12 +63,6 @@ def check_files():
     files = [file for file in FILES.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
     size = sum(len(gzip.compress(file.read_bytes())) for file in files)
     want(size < BYTES_MAX, f"the console has {size} bytes compressed")
-    first = ["main.js"]
-    for name in first:
-        imported = re.findall(r'^(?:import|export) .* from "\./(.*)";$', (FILES / name).read_text(), re.M)
-        first += [it for it in dict.fromkeys(imported) if it not in first]
-    named = re.findall(r'"/console/(.*\.js)"', (FILES / "index.html").read_text())
-    want(set(named) == set(first), f"index.html and the imports differ in {set(named) ^ set(first)}")
     for file in files:
         name, lines = file.relative_to(FILES).as_posix(), file.read_text().splitlines()
         want(name.startswith("vendor/") or (len(lines) < 500 and max(map(len, lines)) <= 120), f"{name} is too long")
@@ -184,9 +179,7 @@ def give_up(ui, api, cluster):
 def a_node_dies(ui, third, api, cluster):
     """The page of the dead node says that it is not live, and comes back by itself; the others name the node."""
     node = cluster.nodes[2]
-    # Once this page is there, the tab has all modules.
-    third.enter(api, "people", "People and keys")
-    third.go("", "Overview")
+    third.enter(api)
     expect(third.page.locator(".connection")).to_have_text("Live")
     ui.go("", "Overview")
     node.kill()
@@ -242,22 +235,48 @@ def drain(ui, api, cluster):
     ui.enter(api, "cluster", "Cluster")
     order(ui, "Drain", last)
     ui.does("Drain", "The change has begun.")
-    until("it leaves", lambda: sum(it["role"] == "member" for it in api("GET", "cluster")["members"]) == 2)
+    settles(api, 2)
+    expect(ui.button(f"Drain: 127.0.0.1:{last.port}")).to_have_count(0)
+    ui.audit("cluster-drained")
 
 
-FIRST_ROW = """new MutationObserver((_, observer) => {
+def no_majority(ui, api, cluster):
+    """Of the two nodes that are left, one dies."""
+    ui.enter(api, "queues/orders/messages", "orders")
+    ui.open("Send message", {"Body": "with one of two"})
+    cluster.nodes[1].kill()
+    ui.refused("Send", "Too few nodes answer.")
+    ui.audit("no-majority")
+
+
+FIRST_VIEW = """window.firstView = new Promise((seen) => new MutationObserver((_, observer) => {
   if (!document.querySelector("tbody tr")) return;
   observer.disconnect();
-  requestAnimationFrame(() => (window.firstView = performance.now()));
-}).observe(document, { childList: true, subtree: true });"""
+  requestAnimationFrame(() => seen(performance.now()));
+}).observe(document, { childList: true, subtree: true }));"""
 
 
-def first_view(ui, address):
-    """Milliseconds from the start of a load to the frame with the table's rows."""
-    ui.page.goto("about:blank")
-    ui.go(address)
-    expect(ui.rows().first).to_be_visible()
-    return until("the first view", lambda: ui.page.evaluate("window.firstView"))
+def first_views(ui, token):
+    """Prints the time from the start of a load to the frame with the table's rows."""
+    # A tab that is not watched: reporting each request to this script takes the browser longer than the request.
+    context = ui.context.browser.new_context(ignore_https_errors=True, viewport=WIDE)
+    context.add_init_script(f"if (location.host) sessionStorage.setItem('tertulia.token', '{token}'); {FIRST_VIEW}")
+    page = context.new_page()
+    session = context.new_cdp_session(page)
+    for cache in ("empty", "filled"):
+        for address in ("overview", "queues"):
+            times = []
+            for _ in range(5):
+                page.goto("about:blank")
+                if cache == "empty":
+                    session.send("Network.clearBrowserCache")
+                # The browser is still busy with the page that it has left.
+                page.wait_for_timeout(300)
+                page.goto(f"{ui.origin}/#/{address}", wait_until="commit")
+                times.append(page.wait_for_function("window.firstView").json_value())
+            print(f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
+                  f"({min(times):.0f} to {max(times):.0f})")
+    context.close()
 
 
 def many_queues(ui, api, count):
@@ -283,15 +302,13 @@ def many_queues(ui, api, count):
     expect(ui.rows()).to_have_count(10)
     ui.fill({"Search queues": "no such <name>"})
     ui.sees("Nothing found")
-    ui.page.add_init_script(FIRST_ROW)
-    session = ui.context.new_cdp_session(ui.page)
-    session.send("Network.enable")
-    for cache in ("empty", "filled"):
-        session.send("Network.setCacheDisabled", {"cacheDisabled": cache == "empty"})
-        for address in ("overview", "queues"):
-            times = [first_view(ui, address) for _ in range(3)]
-            print(f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
-                  f"({min(times):.0f} to {max(times):.0f})")
+    ui.page.goto("about:blank")
+    first_views(ui, owner.token)
+    # With more than a page of queues that hold messages, the deepest is not among the oldest.
+    for n in range(60):
+        owner.send(f"queues/tenant-{n:05}", ["shallow"] * (1 if n < 59 else 8))
+    ui.go("", "Overview")
+    expect(ui.rows().first).to_contain_text("tenant-00059")
 
 
 def scene(run, ui, *more):
@@ -318,6 +335,10 @@ def walk(browser, cluster, options, axe):
     ui = tab()
     policy = ui.page.goto(f"{ui.origin}/").headers.get("content-security-policy")
     want(policy == POLICY, f"the policy is {policy}")
+    # The modules are served as one, in which a name of one would hide a global from another.
+    names = re.findall(r"^(?:export )?(?:const|let|class|(?:async )?function) (\w+)", joined("MODULES"), re.M)
+    hidden = ui.page.evaluate("names => names.filter((name) => Object.hasOwn(window, name))", names)
+    want(names and not hidden, f"these names hide globals: {hidden}")
     scene(people.first_user, ui)
     scene(people.keyboard, ui)
     api = Api(cluster.nodes[0], "alice")
@@ -330,6 +351,7 @@ def walk(browser, cluster, options, axe):
     scene(people.foreign_page, ui, api)
     apart(spanish, tab(1, locale="es-ES"), api)
     apart(ailments, tab(), api)
+    apart(people.too_fast, tab(), api)
     scene(grow, ui, api, cluster)
     scene(give_up, ui, api, cluster)
     scene(a_node_dies, ui, tab(2), api, cluster)
@@ -337,6 +359,7 @@ def walk(browser, cluster, options, axe):
     apart(people.sign_out, ui, api)
     apart(many_queues, tab(), api, options.queues)
     apart(drain, tab(), api, cluster)
+    apart(no_majority, tab(), api, cluster)
 
 
 def main():

@@ -49,6 +49,13 @@ def until(what, test):
     return found
 
 
+def joined(group):
+    """The files of a constant of console.rs, joined as it does."""
+    listed = re.search(rf"const {group}:.*?}}", FILES.with_suffix(".rs").read_text(), re.S)[0]
+    text = "".join((FILES / name).read_text() for name in re.findall(r'"(.*?)"', listed))
+    return re.sub(r"^import (?!.*\./vendor/).*\n", "", text, flags=re.M)
+
+
 def install_axe():
     folder = ROOT / "target/console-axe"
     flags = ["--silent", "--no-audit", "--no-fund", "--no-package-lock", "--ignore-scripts", "--prefer-offline"]
@@ -162,7 +169,9 @@ class Ui:
     @staticmethod
     def from_disk(route):
         name = urlsplit(route.request.url).path.removeprefix("/console").lstrip("/") or "index.html"
-        route.fulfill(path=FILES / name, headers={"content-security-policy": POLICY})
+        parts = {"all.js": ("MODULES", "text/javascript"), "all.css": ("STYLES", "text/css")}.get(name)
+        file = {"body": joined(parts[0]), "content_type": parts[1]} if parts else {"path": FILES / name}
+        route.fulfill(**file, headers={"content-security-policy": POLICY})
 
     def logged(self, line):
         # The browser logs each refusal of the API as an error; the scenes check those themselves.

@@ -89,6 +89,15 @@ def users(ui, api):
     ui.at("People and keys")
     ui.go("people/users/carol", "carol")
     ui.refusal("There is no such user.")
+    ui.go("people/users/me", "alice")
+
+
+def too_fast(ui, api):
+    """A page needs several requests at once, which this user's quota does not allow."""
+    hasty = Api(api.node, "hasty", register=True)
+    ui.enter(hasty)
+    api("PATCH", "users/hasty", {"quotas": {"requests_per_second": 1}})
+    ui.refusal("Too many attempts.")
 
 
 def grants(ui, api):

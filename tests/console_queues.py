@@ -250,6 +250,8 @@ def dead_letters(ui, api):
     transfers(ui, "Redrive", f"{62 - paced} messages are back.")
     api.holds("queues/invoices", ready=62)
     ui.lists("No dead letters")
+    # The button that had the focus is gone.
+    expect(ui.main).to_be_focused()
 
 
 def dead_in_place(ui, api):
@@ -391,6 +393,12 @@ def long_names(ui, api):
     ui.open("x" * 200)
     ui.sees("Only the start is shown.")
     ui.leave()
+    api.send(f"queues/{name}", ["[" * 40_000 + "]" * 40_000, "invoice\u202efdp.exe"])
+    ui.lists("invoice\\u202efdp.exe")
+    ui.open("[" * 200)
+    ui.sees("Only the start is shown.")
+    ui.leave()
+    COUNTS["hostile texts"] += 2
 
 
 SCENES = [

@@ -1,4 +1,4 @@
-//! The console: the page at `/`. Its files are in the folder `console`, and are served as they are written.
+//! The console: the page at `/`. Its files are in the folder `console`, and need no build step.
 //!
 //! It is a client of `/v1` like any other: the node has no route and no kind of session for it alone.
 
@@ -14,19 +14,33 @@ macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("console/", $name)))),*] };
 }
 
-/// The name and the text of each file.
-const FILES: &[(&str, &str)] = files! {
-    "api.js" "backlogs.js" "base.css" "cluster.js" "credentials.js" "curves.js" "dead.js" "forms.js"
-    "icon.svg" "index.html" "lib.js" "main.js" "message.js" "messages.js" "overview.js" "parts.css"
-    "parts.js" "people.js" "queue.js" "send.js" "settings.js" "sign-in.js" "source.js" "state.js"
-    "text.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "topic.js" "transfer.js"
-    "vendor/hooks.js" "vendor/htm.LICENSE" "vendor/htm.js" "vendor/preact.LICENSE"
-    "vendor/preact.js"
+/// The name and the text of each module, behind those that it imports. They are served as one, `all.js`: a browser
+/// takes longer over each request than over the code.
+const MODULES: &[(&str, &str)] = files! {
+    "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "state.js" "api.js" "text.js"
+    "source.js" "parts.js" "curves.js" "forms.js" "cluster.js" "send.js" "settings.js" "sign-in.js"
+    "transfer.js" "backlogs.js" "credentials.js" "message.js" "overview.js" "people.js" "dead.js"
+    "messages.js" "queue.js" "topic.js" "main.js"
 };
+/// Served as one, `all.css`.
+const STYLES: &[(&str, &str)] = files! { "base.css" "parts.css" };
+/// Served as they are.
+const OTHERS: &[(&str, &str)] = files! {
+    "icon.svg" "index.html" "vendor/hooks.js" "vendor/htm.LICENSE" "vendor/htm.js"
+    "vendor/preact.LICENSE" "vendor/preact.js"
+};
+
+/// Files one after the other, without their imports of each other. So modules share their top-level names.
+fn joined(files: &[(&str, &str)]) -> String {
+    let lines = files.iter().flat_map(|(_, text)| text.split_inclusive('\n'));
+    lines.filter(|line| !line.starts_with("import ") || line.contains("./vendor/")).collect()
+}
 
 /// Adds the routes of the console's files.
 pub(super) fn routes(route: Route) -> Route {
-    FILES.iter().fold(route, |route, (name, text)| {
+    let others = OTHERS.iter().map(|(name, text)| (*name, (*text).to_owned()));
+    let files = others.chain([("all.js", joined(MODULES)), ("all.css", joined(STYLES))]);
+    files.fold(route, |route, (name, text)| {
         let (path, content_type) = match name.rsplit('.').next() {
             Some("html") => ("/".to_owned(), "text/html; charset=utf-8"),
             Some("js") => (format!("/console/{name}"), "text/javascript; charset=utf-8"),
@@ -34,7 +48,7 @@ pub(super) fn routes(route: Route) -> Route {
             Some("svg") => (format!("/console/{name}"), "image/svg+xml"),
             _ => (format!("/console/{name}"), "text/plain; charset=utf-8"),
         };
-        let file = File::new(content_type, *text, HeaderValue::from_static(POLICY));
+        let file = File::new(content_type, text, HeaderValue::from_static(POLICY));
         route.at(path, get(file.compressed().endpoint()))
     })
 }
@@ -54,6 +68,18 @@ mod tests {
         };
         let mut found: BTreeSet<String> = names("").chain(names("vendor/")).collect();
         found.retain(|name| name.contains('.') && !name.ends_with(".md") && !name.ends_with(".ts"));
-        assert_eq!(found, FILES.iter().map(|(name, _)| (*name).to_owned()).collect());
+        let served = [MODULES, STYLES, OTHERS].concat();
+        assert_eq!(found, served.iter().map(|(name, _)| (*name).to_owned()).collect());
+    }
+
+    #[test]
+    fn each_module_comes_after_those_that_it_imports() {
+        for (at, (name, text)) in MODULES.iter().enumerate() {
+            for line in text.lines().filter(|line| line.starts_with("import ")) {
+                let names_it = |(other, _): &(&str, &str)| line.ends_with(&format!("/{other}\";"));
+                let is_there = MODULES[..at].iter().any(names_it) || line.contains("./vendor/");
+                assert!(is_there && !line.contains(" as "), "{name}: {line}");
+            }
+        }
     }
 }

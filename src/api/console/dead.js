@@ -5,20 +5,20 @@ import { deleteMessages, preview } from "./message.js";
 import { button, empty, note, shown, table, useChoice, when } from "./parts.js";
 import { hrefOf } from "./source.js";
 import { refresh, useLoad } from "./state.js";
-import { named, number, t } from "./text.js";
+import { named, number, t, unturned } from "./text.js";
 import { redrive } from "./transfer.js";
 /** @import { BrowsedMessage } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
 /** Grouping reads messages, so it stops after so many pages of so many. */
-const [PAGES, PAGE] = [4, 250];
+const [PAGES, LETTERS_PAGE] = [4, 250];
 /** Rows of a group, and groups, that are shown at first. */
 const [ROWS, GROUPS] = [5, 20];
 
 /** Those that died here, and those that other queues have put here. @param {Source} source */
 async function loadLetters({ calls, queue, may }) {
   if (!may("browse")) return { letters: [], more: false };
-  const shared = /** @type {const} */ ({ include: "body", limit: PAGE });
+  const shared = /** @type {const} */ ({ include: "body", limit: LETTERS_PAGE });
   const own = await gather((cursor) => calls.browse({ ...shared, state: "dead", cursor }), PAGES);
   const collected = queue === undefined ? { items: [], more: false } : await gather(async (cursor) => {
     const page = await calls.browse({ ...shared, cursor });
@@ -45,7 +45,7 @@ function Reason({ source, letters, choice }) {
   const [limit, setLimit] = useState(ROWS);
   const death = letters[0]?.dead_letter;
   const reason = named("death", death?.reason ?? "max_failures");
-  const title = death?.detail || reason;
+  const title = unturned(death?.detail || reason);
   const rows = letters.slice(0, limit);
   const ids = letters.map(({ id }) => id);
   const origin = death && death.queue !== source.view.name && death.queue !== source.name &&

@@ -6,35 +6,14 @@ import { NAME_PATTERN } from "./forms.js";
 import { h, html, render, useLayoutEffect, useRef, useState } from "./lib.js";
 import { OverviewPage } from "./overview.js";
 import { badge, button, empty, failure, heading, icon, note } from "./parts.js";
+import { PeoplePage, UserPage } from "./people.js";
+import { QueuePage } from "./queue.js";
 import { SignInPage } from "./sign-in.js";
 import { kept, notify, on, route, setSession, state, update, useLoad } from "./state.js";
 import { t } from "./text.js";
+import { TopicPage } from "./topic.js";
 
 const SECTIONS = /** @type {const} */ (["overview", "queues", "topics", "dead", "people", "cluster"]);
-
-/** The pages that are seldom the first. The first view does not wait for them. */
-async function importLater() {
-  const [queue, topic, people] = await Promise.all([import("./queue.js"), import("./topic.js"), import("./people.js")]);
-  return { ...queue, ...topic, ...people };
-}
-
-/** @type {Awaited<ReturnType<typeof importLater>> | "coming" | "failed" | undefined} */
-let later;
-
-async function fetchLater() {
-  if (later) return;
-  later = "coming";
-  later = await importLater().catch(() => /** @type {const} */ ("failed"));
-  update({});
-}
-
-/** What stands in for a page whose code is not here. */
-function placeholder() {
-  fetchLater();
-  if (later !== "failed") return html`<p key="coming" class="loading">${t("loading")}</p>`;
-  // A browser does not try a failed module again before a reload.
-  return note("bad", t("problem.unreachable"), button(t("refresh"), () => location.reload(), "small"));
-}
 
 /** The page for an address. Its key stays while only the tab changes. @param {string[]} parts */
 function page([section = "overview", name, tab, subscription, subscriptionTab]) {
@@ -43,15 +22,15 @@ function page([section = "overview", name, tab, subscription, subscriptionTab]) 
   if (section === "topics" && !name) return h(BacklogsPage, { key: section, kind: "topic" });
   if (section === "dead") return h(DeadLettersPage, { key: section });
   if (section === "cluster") return h(ClusterPage, { key: section });
-  if (typeof later !== "object") return placeholder();
-  const { PeoplePage, QueuePage, TopicPage, UserPage } = later;
   if (section === "queues" && name) return h(QueuePage, { key: `queue ${name}`, name, tab });
   if (section === "topics" && name && subscription) {
     const both = `${name}/${subscription}`;
     return h(QueuePage, { key: `subscription ${both}`, name: both, tab: subscriptionTab });
   }
   if (section === "topics" && name) return h(TopicPage, { key: `topic ${name}`, topic: name, tab });
-  if (section === "people" && name === "users" && tab) return h(UserPage, { key: `user ${tab}`, username: tab });
+  // In the API's paths `me` stands for the caller.
+  const username = tab === "me" ? state.me?.username : tab;
+  if (section === "people" && name === "users" && username) return h(UserPage, { key: `user ${tab}`, username });
   if (section === "people") return h(PeoplePage, { key: section, tab: name });
   return html`${heading({ title: t("noPage") })}
     <div class="card">${empty(t("noPage.title"), t("noPage.text"), html`<a href="#/">${t("nav.overview")}</a>`)}</div>`;
@@ -116,6 +95,25 @@ function useEvents() {
   }, []);
 }
 
+/**
+ * When the element with the focus is removed, the keyboard goes on in the content, and not at the top of the page.
+ * @param {{current: HTMLElement | null}} main
+ */
+function useFocusRescue(main) {
+  useLayoutEffect(() => {
+    /** @type {Element | null} */
+    let focused = null;
+    const remember = () => (focused = document.activeElement);
+    const removals = new MutationObserver(() => {
+      const isLost = focused && !focused.isConnected && document.activeElement === document.body;
+      if (isLost) main.current?.focus({ preventScroll: true });
+    });
+    document.addEventListener("focusin", remember);
+    removals.observe(document.body, { childList: true, subtree: true });
+    return () => (document.removeEventListener("focusin", remember), removals.disconnect());
+  }, []);
+}
+
 function Console() {
   const { parts } = route();
   const main = useRef(/** @type {HTMLElement | null} */ (null));
@@ -125,6 +123,7 @@ function Console() {
   const isForAll = parts.length < 2 && parts[0] !== "people" && parts[0] !== "cluster";
   const shownKey = useRef(view.key);
   useEvents();
+  useFocusRescue(main);
   const { error } = useLoad(async () => {
     const { token } = state;
     const me = await call("get", "/v1/users/me", {});
@@ -166,6 +165,5 @@ function App() {
     ${dialogs.map(({ id, view }) => html`<div key=${id}>${view}</div>`)}`;
 }
 
-setTimeout(fetchLater, 1000);
 addEventListener("hashchange", () => update({ dialogs: [] }));
 render(h(App, {}), /** @type {HTMLElement} */ (document.getElementById("console")));

@@ -5,7 +5,7 @@ import { ask, Dialog, field, group, openDialog, tick } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { badge, button, facts, note, shown } from "./parts.js";
 import { useLoad } from "./state.js";
-import { bytes, moment, named, relative, t } from "./text.js";
+import { bytes, moment, named, relative, t, unturned } from "./text.js";
 import { move, redrive } from "./transfer.js";
 /** @import { BrowsedMessage } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
@@ -13,6 +13,7 @@ import { move, redrive } from "./transfer.js";
 /** More would make the page slow; the download has all. */
 const SHOWN_CHARACTERS = 100_000;
 const SHOWN_BYTES = 4096;
+const SHOWN_TOKENS = 10_000;
 
 /** @param {BrowsedMessage} message */
 function bytesOf({ body, body_base64: encoded }) {
@@ -31,7 +32,7 @@ function textOf(data) {
 }
 
 /**
- * JSON with indents and colors, or nothing if it is none.
+ * JSON with indents and colors, or nothing if it is none. It has a part for each token, and one more if it is cut.
  * It works on the text, because parsing would round large numbers and drop repeated keys.
  * @param {string | undefined} text
  */
@@ -45,12 +46,13 @@ function jsonView(text) {
   const tokens = text.match(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g) ?? [];
   let depth = 0;
   const line = () => `\n${"  ".repeat(Math.min(depth, 20))}`;
-  return tokens.map((token, at) => {
+  return tokens.slice(0, SHOWN_TOKENS + 1).map((token, at) => {
+    if (at === SHOWN_TOKENS) return "…";
     if (token === "{" || token === "[") return (depth += 1), token + line();
     if (token === "}" || token === "]") return (depth -= 1), line() + token;
     if (token === "," || token === ":") return token + (token === "," ? line() : " ");
     const kind = tokens[at + 1] === ":" ? "key" : token.startsWith('"') ? "string" : "literal";
-    return html`<span class=${kind}>${token}</span>`;
+    return html`<span class=${kind}>${unturned(token)}</span>`;
   });
 }
 
@@ -78,15 +80,20 @@ function download(id, data) {
 function formsOf(message) {
   const data = bytesOf(message);
   const text = message.body ?? textOf(data);
-  return { data, text, forms: { json: jsonView(text), text: text?.slice(0, SHOWN_CHARACTERS), bytes: hexView(data) } };
+  const forms = { json: jsonView(text), text: text && unturned(text.slice(0, SHOWN_CHARACTERS)), bytes: hexView(data) };
+  const isCut = {
+    json: (forms.json?.length ?? 0) > SHOWN_TOKENS,
+    text: (text?.length ?? 0) > SHOWN_CHARACTERS,
+    bytes: data.length > SHOWN_BYTES,
+  };
+  return { data, forms, isCut };
 }
 
 /** @param {{message: BrowsedMessage}} body */
 function Body({ message }) {
-  const [{ data, text, forms }] = useState(() => formsOf(message));
+  const [{ data, forms, isCut }] = useState(() => formsOf(message));
   const offered = /** @type {const} */ (["json", "text", "bytes"]).filter((name) => forms[name] !== undefined);
   const [form, setForm] = useState(offered[0] ?? "bytes");
-  const isCut = form === "bytes" ? data.length > SHOWN_BYTES : (text?.length ?? 0) > SHOWN_CHARACTERS;
   return html`<div class="body">
     <div class="toolbar">
       <div class="segments" role="group" aria-label=${t("body.form")}>${offered.map((name) => html`<button
@@ -97,7 +104,7 @@ function Body({ message }) {
     </div>
     <pre class=${form} tabindex="0" role="region" aria-label=${t("body")}>
       ${data.length ? forms[form] : t("body.empty")}</pre>
-    ${isCut && html`<p class="hint">${t("body.cut")}</p>`}
+    ${isCut[form] && html`<p class="hint">${t("body.cut")}</p>`}
   </div>`;
 }
 
@@ -186,7 +193,7 @@ function MessageDialog({ source, id, close }) {
   const loaded = useLoad(() => source.calls.message(id), [], Infinity);
   return h(Dialog, { title: t("message"), close, wide: true }, html`<div class="stack">${shown(loaded, (message) => {
     const { dead_letter: death, attributes } = message;
-    const pairs = Object.entries(attributes).map(([name, value]) => html`<code class="chip">${name}=${value}</code>`);
+    const pairs = Object.entries(attributes).map((pair) => html`<code class="chip">${unturned(pair.join("="))}</code>`);
     return html`
       ${note("info", html`<strong>${t("why")}</strong><p>${why(message, source)}</p>
         <p class="hint">${t("why.broker")} <span lang="en">${message.explanation}</span></p>`)}
@@ -198,12 +205,12 @@ function MessageDialog({ source, id, close }) {
         [t("contentType"), message.content_type],
         [t("receiveCount"), message.receive_count],
         [t("failures"), message.failure_count],
-        [t("group"), message.group],
+        [t("group"), unturned(message.group ?? "")],
         [t("routingKey"), message.routing_key],
         [t("topic"), message.topic],
         [t("dead.origin"), death?.queue],
         [t("dead.died"), death && moment(death.died_at)],
-        [t("reason"), death && [named("death", death.reason), death.detail].filter(Boolean).join(": ")],
+        [t("reason"), death && unturned([named("death", death.reason), death.detail].filter(Boolean).join(": "))],
         [t("attributes"), pairs.length > 0 && html`<div class="named">${pairs}</div>`],
         ["traceparent", message.traceparent],
         [t("id"), html`<code>${message.id}</code>`],
@@ -216,5 +223,5 @@ function MessageDialog({ source, id, close }) {
 export function preview(source, { id, body, body_base64: encoded, content_type: type }) {
   const size = encoded && Math.floor((encoded.replace(/=+$/, "").length * 3) / 4);
   const text = size ? `${type} · ${bytes(size)}` : body?.slice(0, 200).trim() || t("body.empty");
-  return button(text, () => openDialog((close) => h(MessageDialog, { source, id, close })), "link preview");
+  return button(unturned(text), () => openDialog((close) => h(MessageDialog, { source, id, close })), "link preview");
 }

@@ -8,7 +8,7 @@ import { move } from "./transfer.js";
 /** @import { BrowsedMessage, MessageState } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
-const PAGE = 50;
+const MESSAGES_PAGE = 50;
 const FILTERS = /** @type {const} */ ([undefined, "ready", "leased", "delayed", "dead"]);
 
 /**
@@ -17,7 +17,7 @@ const FILTERS = /** @type {const} */ ([undefined, "ready", "leased", "delayed", 
  */
 function useMessages(source, state) {
   const { cursor, footer } = usePages(state ?? "");
-  const load = () => source.calls.browse({ state, cursor, include: "body", limit: PAGE });
+  const load = () => source.calls.browse({ state, cursor, include: "body", limit: MESSAGES_PAGE });
   return { loaded: useLoad(load, [state, cursor], Infinity), footer };
 }
 
@@ -71,7 +71,7 @@ export function Consumers({ source }) {
   return card({ title: t("consumers"), lead: t("consumers.lead"), actions }, html`
     ${facts([
       [t("receiversWaiting"), stats && number(stats.receivers_waiting)],
-      [t("measure.leased"), stats && number(stats.leased)],
+      [t("measure.leased"), stats && loaded.data?.next_cursor && number(stats.leased)],
       [t(loaded.data?.next_cursor ? "consumers.holdersHere" : "consumers.holders"), holders(loaded.data?.items ?? [])],
     ])}
     ${shown(loaded, ({ items, next_cursor }) => html`

@@ -13,6 +13,8 @@ import { span, t } from "./text.js";
 
 /** Concerns of one kind that are named; a link leads to the others. */
 const NAMED = 3;
+/** Rows that are searched for stuck messages, and rows of the table. */
+const [OLDEST, DEEPEST] = [50, 5];
 /** Copies lag for moments all the time. */
 const BEHIND_SECONDS = 30;
 
@@ -101,35 +103,43 @@ const nodes = (cluster) => card({ title: t("nodes") }, html`<ul class="rows">
     <div>${nameOf(member)}${member.zone && html`<p class="hint">${t("zone")} ${member.zone}</p>`}</div>
     ${nodeBadges(member)}</li>`)}</ul>`);
 
-export function OverviewPage() {
-  const loaded = useLoad(async () => {
-    /** @param {"oldest_age" | "dead_letters" | "ready"} sort @param {number} limit */
-    const first = (sort, limit) => call("get", "/v1/backlogs", { query: { sort, limit } });
-    const [oldest, deadest, deepest] = await Promise.all([
-      first("oldest_age", 50), first("dead_letters", NAMED + 1), first("ready", 5),
-    ]);
-    return { oldest: oldest.items, deadest: deadest.items, deepest };
-  }, []);
-  const { cluster, totals } = state;
-  const deepest = loaded.data?.deepest;
+/** @param {"oldest_age" | "dead_letters" | "ready"} sort @param {number} limit */
+const firstBy = (sort, limit) => call("get", "/v1/backlogs", { query: { sort, limit } });
+
+/** @param {Backlog[]} rows The deepest are among them. */
+function deepestCard(rows) {
   const columns = backlogColumns().filter(({ style }) => !style?.includes("widest")).slice(0, 5);
   const all = html`<a href="#/queues?sort=ready">${t("showAll")}</a>`;
   const begin = html`<a href="#/queues">${t("open.queues")}</a>`;
-  const waiting = deepest?.items.filter((row) => row.ready > 0) ?? [];
-  const nothing = deepest?.items[0]
+  const waiting = rows.filter((row) => row.ready > 0).sort((one, other) => other.ready - one.ready).slice(0, DEEPEST);
+  const nothing = rows[0]
     ? empty(t("deepest.none"), t("deepest.noneText"))
     : empty(t("queue.none"), t("queue.noneText"), begin);
-  return html`${heading({ title: t("nav.overview"), lead: deepest?.items[0] && countedAgo(deepest.age_ms) })}
-    ${shown(loaded, ({ oldest, deadest }) => {
-      const concerns = [...clusterConcerns(cluster), ...backlogConcerns(oldest, deadest)];
+  return card({ title: t("deepest"), actions: rows[0] && all },
+    waiting.length ? table(t("deepest"), waiting, (row) => row.name, columns) : nothing);
+}
+
+function Deepest() {
+  const loaded = useLoad(() => firstBy("ready", DEEPEST), []);
+  return html`<div>${shown(loaded, ({ items }) => deepestCard(items))}</div>`;
+}
+
+export function OverviewPage() {
+  const loaded = useLoad(() => Promise.all([firstBy("oldest_age", OLDEST), firstBy("dead_letters", NAMED + 1)]), []);
+  const { cluster, totals } = state;
+  const oldest = loaded.data?.[0];
+  // Each list is a walk over all queues. If this one has all in which messages wait, no third one is needed.
+  const hasAll = !oldest?.next_cursor || oldest.items.some((row) => row.ready + row.leased === 0);
+  return html`${heading({ title: t("nav.overview"), lead: oldest?.items[0] && countedAgo(oldest.age_ms) })}
+    ${shown(loaded, ([oldest, deadest]) => {
+      const concerns = [...clusterConcerns(cluster), ...backlogConcerns(oldest.items, deadest.items)];
       // That all is well is said only of what is seen.
       return (concerns.length > 0 || (cluster && state.connection === "live")) && attention(concerns);
     })}
     ${tiles(totals)}
     ${h(Curves, null)}
     <div class="split">
-      ${deepest && card({ title: t("deepest"), actions: deepest.items[0] && all },
-        waiting.length ? table(t("deepest"), waiting, (row) => row.name, columns) : nothing)}
+      ${oldest && (hasAll ? deepestCard(oldest.items) : h(Deepest, null))}
       ${cluster && nodes(cluster)}
     </div>`;
 }

@@ -56,10 +56,12 @@ export function failure(error) {
   const { code, detail, errors = [], outcome } = error.problem;
   const sentence = named("problem", code, t("refused"));
   const faults = errors.filter(({ message }) => !detail?.includes(message));
+  // For these the broker only repeats the sentence, or names a parameter for which the dialog has a choice.
+  const isSaid = ["not-empty", "still-owns"].includes(code) || `${detail}.`.toLowerCase() === sentence.toLowerCase();
   return html`<div role="alert">${note("bad", html`
     <strong>${sentence}</strong>
     ${outcome === "unknown" && html`<p>${t("outcomeUnknown")}</p>`}
-    ${detail && `${detail}.`.toLowerCase() !== sentence.toLowerCase() && html`<p lang="en">${detail}</p>`}
+    ${detail && !isSaid && html`<p lang="en">${detail}</p>`}
     ${faults.map(({ field, message }) => html`<p lang="en"><code>${field}</code> ${message}</p>`)}`)}</div>`;
 }
 

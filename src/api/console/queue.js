@@ -87,7 +87,7 @@ function obstacles({ name, view, may }, letters) {
 }
 
 /** @param {Source} source @param {number} letters */
-function summary(source, letters) {
+function queueSummaryTab(source, letters) {
   const { view, queue } = source;
   const link = (/** @type {string} */ name) => html`<a href=${hrefOf(name)}>${name}</a>`;
   const copies = view.stats?.replicas.map(({ node, state: status }) => {
@@ -113,7 +113,7 @@ function summary(source, letters) {
 }
 
 /** @param {Source} source */
-function settings(source) {
+function queueSettingsTab(source) {
   const { view, queue, calls, may } = source;
   const change = may("manage") && calls.change;
   const remove = "topic" in view ? () => deleteSubscription(view.topic, view.name) : () => deleteQueue(view.name);
@@ -142,13 +142,13 @@ function sections(source, backlog, tab) {
   const { ready = 0, leased = 0, delayed = 0, dead = 0 } = view.stats ?? {};
   const letters = dead + (backlog && backlog.dead_letters > backlog.dead ? ready + leased + delayed : 0);
   return tabs(hrefOf(name), tab, [
-    { id: "summary", text: t("summary"), view: () => summary(source, letters) },
+    { id: "summary", text: t("summary"), view: () => queueSummaryTab(source, letters) },
     may("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
     may("browse") && !linkOf(view) &&
       { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
     (may("browse") || may("manage")) &&
       { id: "dead", text: t("nav.dead"), count: letters, view: () => h(DeadLetters, { source, letters }) },
-    { id: "settings", text: t("settings"), view: () => settings(source) },
+    { id: "settings", text: t("settings"), view: () => queueSettingsTab(source) },
     queue !== undefined && isOwner(view) &&
       { id: "access", text: t("access"), view: () => h(Grants, { kind: "queue", name, owner: view.owner }) },
   ]);

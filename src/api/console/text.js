@@ -1,10 +1,10 @@
 // Words and numbers in the user's language.
 import { state } from "./state.js";
-import admin from "./texts-admin.js";
-import common from "./texts-common.js";
-import messages from "./texts-messages.js";
+import { ADMIN_TEXTS } from "./texts-admin.js";
+import { COMMON_TEXTS } from "./texts-common.js";
+import { MESSAGES_TEXTS } from "./texts-messages.js";
 
-const TEXTS = { ...common, ...messages, ...admin };
+const TEXTS = { ...COMMON_TEXTS, ...MESSAGES_TEXTS, ...ADMIN_TEXTS };
 /** @typedef {keyof typeof TEXTS} Key */
 
 /**
@@ -27,6 +27,10 @@ export function named(family, word, otherwise = word) {
   const key = `${family}.${word}`;
   return key in TEXTS ? t(/** @type {Key} */ (key)) : otherwise;
 }
+
+/** A stranger's text, in which characters that turn the direction of writing are spelled out. @param {string} text */
+export const unturned = (text) =>
+  text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
 
 /** The browser's own way to write numbers and times, if it is one of the chosen language. */
 const locale = () => navigator.language.match(`^${state.language}-[A-Z]{2}\\b`)?.[0] ?? state.language;

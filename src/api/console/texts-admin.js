@@ -1,6 +1,6 @@
 // Texts of rights, people, keys and the cluster: English, then Spanish.
 // In `one|many` the value `n` chooses.
-export default {
+export const ADMIN_TEXTS = {
   access: ["Access", "Acceso"],
   rights: ["Rights", "Permisos"],
   "right.send": ["Send", "Enviar"],

@@ -1,6 +1,6 @@
 // Texts of the frame, the overview and refusals: English, then Spanish.
 // In `one|many` the value `n` chooses.
-export default {
+export const COMMON_TEXTS = {
   "nav.overview": ["Overview", "Resumen"],
   "nav.queues": ["Queues", "Colas"],
   "nav.topics": ["Topics", "Tópicos"],

@@ -1,6 +1,6 @@
 // Texts of queues, topics, messages and dead letters: English, then Spanish.
 // In `one|many` the value `n` chooses.
-export default {
+export const MESSAGES_TEXTS = {
   "queue.lead": ["Each message of a queue goes to one consumer.", "Cada mensaje de una cola va a un solo consumidor."],
   "queue.new": ["New queue", "Nueva cola"],
   "queue.search": ["Search queues", "Buscar colas"],

@@ -126,7 +126,7 @@ const deleteTopic = (topic) => ask({
 });
 
 /** @param {TopicView} view */
-const summary = (view) => html`${h(Subscriptions, { view })}${h(Curves, { topic: view.name })}
+const topicSummaryTab = (view) => html`${h(Subscriptions, { view })}${h(Curves, { topic: view.name })}
   ${card({ title: t("details") }, facts([
     [t("owner"), view.owner],
     [t("created"), when(view.created_at)],
@@ -136,7 +136,7 @@ const summary = (view) => html`${h(Subscriptions, { view })}${h(Curves, { topic:
   ]))}`;
 
 /** @param {TopicView} view */
-function settings(view) {
+function topicSettingsTab(view) {
   const topic = view.name;
   const remove = button(t("topic.delete"), () => deleteTopic(topic), "danger");
   return html`${settingsCard(TOPIC_SETTINGS, view, view.my_rights.includes("manage") && ((body, etag) =>
@@ -155,9 +155,9 @@ export function TopicPage({ topic, tab }) {
     actions: mayPublish && button(t("publish"), () => send("topic", topic), "primary"),
   })}
   ${isGone ? failure(loaded.error) : shown(loaded, (view) => tabs(`#/topics/${topic}`, tab, [
-    { id: "summary", text: t("summary"), view: () => summary(view) },
+    { id: "summary", text: t("summary"), view: () => topicSummaryTab(view) },
     { id: "trial", text: t("trial"), view: () => h(Trial, { topic }) },
-    { id: "settings", text: t("settings"), view: () => settings(view) },
+    { id: "settings", text: t("settings"), view: () => topicSettingsTab(view) },
     isOwner(view) &&
       { id: "access", text: t("access"), view: () => h(Grants, { kind: "topic", name: topic, owner: view.owner }) },
   ]))}`;
