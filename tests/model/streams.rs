@@ -92,7 +92,10 @@ impl<D: Deed> Met<D> {
 fn run_on<D: Deed>(stream: &mut Stream, now: u8, deed: D) -> D::Answer {
     let now_ms = u64::from(now) * TICK_MS;
     stream.wake(Q, now_ms);
-    deed.run(stream, now_ms)
+    let answer = deed.run(stream, now_ms);
+    // No decision reads this count, and states that differ only in it would be searched twice.
+    stream.arrivals(Q, false);
+    answer
 }
 
 fn empty() -> Stream {
