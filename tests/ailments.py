@@ -221,8 +221,12 @@ def a_killed_node_is_one_warning_at_each_other_and_shows_in_the_metrics(binary, 
     eventually("a replica is missed", lambda: total("tertulia_queues_under_replicated", (first, second)) == 1)
     for node, known in zip((first, second), before):
         eventually("it is dead", lambda: "dead" in [it["state"] for it in node.must(200, "GET", "/v1/cluster")["members"]])
+        # The warning comes with the next attempt to connect, after a pause.
+        eventually("it is warned of", lambda: re.search(f"not connected.*:{third.port + 1}: Connection refused", node.log()))
         lines = [line for line in node.log()[known:].splitlines() if "not connected" in line]
-        assert len(lines) == 1, lines
+        # An attempt that meets the process while it dies has another error, and a warning of its own.
+        refused = sum("Connection refused" in line for line in lines)
+        assert refused <= 1 and len(lines) - refused <= 1, lines
     eventually("the others count its messages", lambda: total('tertulia_messages{state="ready"}', (first, second)) == 3)
 
 
