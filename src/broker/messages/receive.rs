@@ -167,12 +167,12 @@ impl Messaging {
         let mut news = std::pin::pin!(listening.bell().notified());
         news.as_mut().enable();
         let may_wait = request.wait_seconds > 0 && request.key.is_none();
-        let place =
-            self.delays.try_acquire().ok().filter(|_| may_wait && listening.has_none_here());
-        if place.is_some() {
-            let _ = tokio::time::timeout(limits::FIRST_TRY_DELAY, news).await;
+        if !may_wait || !listening.has_none_here() {
+            return false;
         }
-        place.is_some()
+        let Ok(_place) = self.delays.try_acquire() else { return false };
+        let _ = tokio::time::timeout(limits::FIRST_TRY_DELAY, news).await;
+        true
     }
 
     async fn look(
