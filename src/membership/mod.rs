@@ -21,7 +21,7 @@ use crate::security::DatagramSealer;
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -83,6 +83,13 @@ pub struct Member {
 
 /// All nodes that gossip knows of, this one among them.
 pub type Members = BTreeMap<NodeId, Member>;
+
+/// The nodes whose disks are full up to the reserve: the others as they have reported it, `me` as `is_full` says.
+#[must_use]
+pub fn full_disks(members: &Members, me: NodeId, is_full: bool) -> BTreeSet<NodeId> {
+    let full = members.iter().filter(|(node, member)| **node != me && member.ailments.is_disk_full);
+    full.map(|(node, _)| *node).chain(is_full.then_some(me)).collect()
+}
 
 /// What gossip is started with.
 pub struct MembershipParts {

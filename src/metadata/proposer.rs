@@ -1,16 +1,18 @@
 //! The proposer: has a record decided by its homes, and reads what they have decided [R37, R41].
 
-use super::homes::Homes;
+use super::homes::{Homes, HomesParts};
 use super::index::is_single_use;
-use super::registers::ChangeError;
+use super::registers::{ChangeError, class_of};
 use super::wire::{Question, RegisterReply};
 use crate::base::ids::NodeId;
 use crate::base::limits::REGISTER_TIME;
 use crate::base::rules::{Rule, rule_on};
 use crate::layout::view::View;
+use crate::membership::full_disks;
 use crate::protocol::quorum::reached;
 use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Value};
 use crate::protocol::register::{Accepted, Ballot, Move, first_move, latest, next_move};
+use crate::store::WriteClass;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -117,7 +119,26 @@ impl Homes {
         if let Some(decided) = self.decide_here(key, proposal).await {
             return decided;
         }
+        if self.lacks_room(key, own) {
+            return Err(ChangeError::NotStored("the disks of too many nodes are full"));
+        }
         self.decide_together(key, Some(proposal)).await
+    }
+
+    /// Whether so many homes have full disks that no majority would accept the record. If it were offered all the
+    /// same, the caller would wait for the whole time, and then hear that the outcome is unknown.
+    fn lacks_room(&self, key: &RecordKey, record: &Record) -> bool {
+        let HomesParts { node, store, catalog, layouts, members, .. } = &self.parts;
+        // During a change of the layout the homes accept every record from their reserve.
+        if layouts.now().seats.change.is_some()
+            || class_of(catalog.get(key).as_deref(), record) == WriteClass::Reserve
+        {
+            return false;
+        }
+        let (is_full, view) = (store.is_full(), self.view_of(key));
+        let full = full_disks(&members.borrow(), *node, is_full);
+        let with_room = view.replicas().into_iter().filter(|home| !full.contains(home));
+        !full.is_empty() && !reached(&view, &with_room.collect())
     }
 
     /// Completes a change that may have stopped half-way: has the latest record decided that the homes have

@@ -2,7 +2,7 @@
 
 use super::coordinator::{Coordinator, StreamRef};
 use crate::base::ids::NodeId;
-use crate::membership::Ailments;
+use crate::membership::{Ailments, full_disks};
 use crate::metadata::Layouts;
 use crate::protocol::quorum::reached;
 use std::collections::BTreeSet;
@@ -81,12 +81,8 @@ impl Coordinator {
 
     /// The nodes whose disks are full up to the reserve, as far as they have reported it.
     fn full_disks(&self) -> BTreeSet<NodeId> {
-        let (replica, members) = (&self.parts.replica, self.parts.members.borrow());
-        let full = members.iter().filter(|(_, member)| member.ailments.is_disk_full);
-        let mut full: BTreeSet<NodeId> = full.map(|(node, _)| *node).collect();
-        full.remove(&replica.node());
-        full.extend(replica.store().is_full().then_some(replica.node()));
-        full
+        let (me, is_full) = (self.parts.replica.node(), self.parts.replica.store().is_full());
+        full_disks(&self.parts.members.borrow(), me, is_full)
     }
 
     /// Whether enough replicas of a stream have room for a majority to store a message. If not, the few with
