@@ -38,7 +38,7 @@ use damaged::Damaged;
 use rows::{ROW_BYTES, row_ops};
 use slot_digests::Slots;
 use std::sync::{Arc, Mutex};
-use stream_cell::{LeftOver, MemoryBudget, Side, StreamCell};
+use stream_cell::{LeftOver, MemoryBudget, Side, StreamCell, UsedCells};
 use timers::Timers;
 use unrepaired::Unrepaired;
 
@@ -79,6 +79,7 @@ pub struct Replica {
     pub(super) loaded: LoadedStreams,
     pub(super) budget: Arc<MemoryBudget>,
     left_over: Arc<LeftOver>,
+    used: Arc<UsedCells>,
     unrepaired: Unrepaired,
     pub(super) slots: Mutex<Slots>,
 }
@@ -87,14 +88,14 @@ impl Replica {
     /// A replica on a running store.
     #[must_use]
     pub fn new(parts: ReplicaParts) -> Arc<Self> {
-        let (budget, left_over) = (Arc::default(), Arc::default());
+        let (budget, left_over, used) = Default::default();
         let (loaded, unrepaired) = (LoadedStreams::new(parts.streams_max), Unrepaired::default());
         let slots = Mutex::default();
         for stream in parts.damaged.streams() {
             let name = settings::name(&parts.catalog, stream);
             tracing::warn!(name, %stream, "a queue or topic was damaged on this disk, and is copied anew");
         }
-        Arc::new(Self { parts, loaded, budget, left_over, unrepaired, slots })
+        Arc::new(Self { parts, loaded, budget, left_over, used, unrepaired, slots })
     }
 
     /// Streams that are to be compared with other replicas.
@@ -117,6 +118,18 @@ impl Replica {
         loaded
     }
 
+    /// Those of [`Self::loaded`] in which background work may find something to do, or a receiver waits.
+    #[must_use]
+    pub fn in_need_of_upkeep(&self) -> Vec<Arc<StreamCell>> {
+        let mut used = self.used_cells();
+        used.retain(|cell| cell.needs_upkeep() && self.is_sound(cell.generation));
+        used
+    }
+
+    fn used_cells(&self) -> Vec<Arc<StreamCell>> {
+        self.used.streams().into_iter().filter_map(|stream| self.loaded.get(stream)).collect()
+    }
+
     /// A stream, if it is in memory.
     pub(super) fn loaded_cell(&self, stream: Generation) -> Option<Arc<StreamCell>> {
         self.loaded.get(stream)
@@ -126,7 +139,7 @@ impl Replica {
     #[must_use]
     pub fn awaited(&self) -> Vec<Generation> {
         let is_awaited = |cell: &Arc<StreamCell>| cell.is_awaited().then_some(cell.generation);
-        self.loaded.all().iter().filter_map(is_awaited).collect()
+        self.used_cells().iter().filter_map(is_awaited).collect()
     }
 
     /// The greatest number that this node has drawn for messages of a stream; 0 when the stream is

@@ -17,6 +17,8 @@ pub mod send;
 pub mod settle;
 pub mod sources;
 pub mod stats;
+#[cfg(test)]
+mod upkeep_tests;
 pub mod usage;
 
 use super::access::Access;

@@ -52,6 +52,7 @@ use super::op::{Change, Closes, ReplicaRefusal, Seal};
 use super::record::Filter;
 use crate::base::hlc::Hlc;
 use crate::base::ids::{Boot, NodeId, SubscriptionId};
+use crate::base::limits::LIVES_KEPT;
 use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
@@ -357,6 +358,20 @@ impl Stream {
     #[must_use]
     pub fn unread_after(&self, id: SubscriptionId) -> Option<Place> {
         self.readers.get(&id).and_then(|reader| reader.window.unread_after())
+    }
+
+    /// Whether background work may find something to do here, now or later, without another change: messages to drop
+    /// or bury, leases or grants to check, keys or boots to forget, damage to resolve.
+    #[must_use]
+    pub fn needs_upkeep(&self) -> bool {
+        let is_busy = |(id, reader): (&SubscriptionId, &Reader)| {
+            self.has_doomed(*id) || !reader.leases.is_empty() || !reader.grants.is_empty()
+        };
+        self.readers.iter().any(is_busy)
+            || self.remembered_keys() > 0
+            || !self.holes.is_empty()
+            || !self.doubted.is_empty()
+            || self.count_ended_lives() >= LIVES_KEPT
     }
 
     /// Bytes of payloads held in memory.

@@ -36,7 +36,7 @@ impl Maintenance {
 
     /// Forgets keyed messages that are over at every replica, in all streams in memory.
     pub async fn retire_keyed(&self) {
-        for cell in self.replica.loaded() {
+        for cell in self.replica.in_need_of_upkeep() {
             if let Some(stream) = self.coordinator.stream_of(cell.generation) {
                 self.retire_keyed_of(&stream, &cell).await;
                 self.retire_copies_of(&stream, &cell).await;

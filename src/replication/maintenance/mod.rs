@@ -58,7 +58,7 @@ impl Maintenance {
             self.repairer.resolve_doubts().await;
             let mut tidied = 0;
             // A new dispatcher finds here what the last one has left to drop or to bury.
-            for cell in replica.loaded() {
+            for cell in replica.in_need_of_upkeep() {
                 if cell.decide(|stream| stream.readers().iter().any(|id| stream.has_doomed(*id))) {
                     cell.note_left_over();
                 }

@@ -80,7 +80,7 @@ impl Maintenance {
 
     /// Checks the grants of that age at this node's replica that were not checked yet.
     pub async fn check_grants(&self, age: Duration) {
-        for cell in self.replica.loaded() {
+        for cell in self.replica.in_need_of_upkeep() {
             if let Some(stream) = self.coordinator.stream_of(cell.generation) {
                 self.check_grants_of(&stream, &cell, age).await;
                 self.check_long_leases_of(&stream, &cell, 3 * age).await;

@@ -71,8 +71,8 @@ impl Operations {
             let lacks = |node: &_| self.copy_state(*node, cell.generation) != CopyState::InSync;
             let replicas_behind = stream.view.replicas().into_iter().filter(lacks).count() as u64;
             let is_dispatcher = self.coordinator.dispatches(&stream);
-            for id in cell.decide(|state| state.readers()) {
-                let (counts, oldest_sent_ms, arrivals) = cell.decide(|state| {
+            for id in cell.count(|state| state.readers()) {
+                let (counts, oldest_sent_ms, arrivals) = cell.count(|state| {
                     let oldest_sent_ms = state.oldest_sent_ms(id, is_dispatcher);
                     (state.counts(id), oldest_sent_ms, state.arrivals(id, is_dispatcher))
                 });

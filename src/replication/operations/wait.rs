@@ -93,6 +93,8 @@ impl Operations {
             }
         };
         bell.waiting.fetch_add(1, Ordering::Relaxed);
+        // Any decision brings the stream to the notice of background work, which then sees the receiver.
+        cell.iter().for_each(|cell| cell.decide(|_| ()));
         metrics::gauge!("tertulia_receivers_waiting").increment(1.0);
         let operations = self.clone();
         Ok(Listening { cell, reader, side, bell, operations, _watch: watch })

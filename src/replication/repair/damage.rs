@@ -20,7 +20,7 @@ impl Repairer {
     /// Finds out what was lost with damaged rows of the streams in memory, as far as the other replicas
     /// answer.
     pub(in crate::replication) async fn resolve_doubts(&self) {
-        for cell in self.replica.loaded() {
+        for cell in self.replica.in_need_of_upkeep() {
             let lasting = cell.lasting_holes();
             if !lasting.is_empty()
                 && let Some(stream) = self.coordinator.stream_of(cell.generation)

@@ -78,7 +78,14 @@ impl Replica {
         let unswept = !stream.unswept().is_empty();
         let (budget, left_over) = (self.budget.clone(), self.left_over().clone());
         let owner = settings::owner(self.catalog(), generation);
-        let cell = Arc::new(StreamCell::new(generation, owner, stream, budget, left_over));
+        let cell = Arc::new(StreamCell::new(
+            generation,
+            owner,
+            stream,
+            budget,
+            left_over,
+            self.used.clone(),
+        ));
         if unswept {
             cell.note_left_over();
         }

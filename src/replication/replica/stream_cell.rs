@@ -11,7 +11,7 @@ use crate::protocol::stream::{Place, Stream};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
@@ -122,6 +122,28 @@ impl LeftOver {
     }
 }
 
+/// The cells that have made a decision since background work last found nothing to do in them. The others cost a
+/// node at rest nothing. Bounded by the cells there are.
+#[derive(Debug, Default)]
+pub struct UsedCells {
+    cells: Mutex<BTreeSet<CellId>>,
+    made: AtomicU64,
+}
+
+/// A stream, and a number that tells its cells apart: one that was dropped from memory may still be held.
+type CellId = (Generation, u64);
+
+impl UsedCells {
+    fn cells(&self) -> MutexGuard<'_, BTreeSet<CellId>> {
+        self.cells.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Their streams.
+    pub(super) fn streams(&self) -> BTreeSet<Generation> {
+        self.cells().iter().map(|(stream, _)| *stream).collect()
+    }
+}
+
 /// Which of a reader's messages a receiver asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Side {
@@ -164,6 +186,10 @@ pub struct StreamCell {
     /// Held for the time of one decision and never over an await; commits are queued under it, so
     /// their order is the order of the decisions.
     state: Mutex<Stream>,
+    /// Whether the cell is listed in `used`. Both change only under the lock of `state`.
+    is_used: AtomicBool,
+    used: Arc<UsedCells>,
+    id: CellId,
     budget: Arc<MemoryBudget>,
     left_over: Arc<LeftOver>,
     bells: Mutex<BTreeMap<(SubscriptionId, Side), Arc<Bell>>>,
@@ -205,13 +231,19 @@ impl StreamCell {
         stream: Stream,
         budget: Arc<MemoryBudget>,
         left_over: Arc<LeftOver>,
+        used: Arc<UsedCells>,
     ) -> Self {
         budget.account(owner, MemoryUse::default(), memory_use(&stream));
+        let id = (generation, used.made.fetch_add(1, Relaxed));
+        used.cells().insert(id);
         let (state, bells) = (Mutex::new(stream), Mutex::default());
         Self {
             generation,
             owner,
             state,
+            is_used: AtomicBool::new(true),
+            used,
+            id,
             budget,
             left_over,
             bells,
@@ -272,6 +304,9 @@ impl StreamCell {
     /// Makes one decision on the state.
     pub fn decide<T>(&self, decide: impl FnOnce(&mut Stream) -> T) -> T {
         let mut stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.is_used.swap(true, Relaxed) {
+            self.used.cells().insert(self.id);
+        }
         let before = memory_use(&stream);
         let result = decide(&mut stream);
         let after = memory_use(&stream);
@@ -279,6 +314,23 @@ impl StreamCell {
             self.budget.account(self.owner, before, after);
         }
         result
+    }
+
+    /// Reads the state for statistics, without counting as a use. `count` may change nothing but statistics.
+    pub(in crate::replication) fn count<T>(&self, count: impl FnOnce(&mut Stream) -> T) -> T {
+        count(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Whether background work may find something to do here, or a receiver waits. If not, the cell leaves the
+    /// [`UsedCells`] until its next decision.
+    pub(super) fn needs_upkeep(&self) -> bool {
+        let had_holes = self.holed.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        let stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_needed = had_holes || stream.needs_upkeep() || self.is_awaited();
+        if !is_needed && self.is_used.swap(false, Relaxed) {
+            self.used.cells().remove(&self.id);
+        }
+        is_needed
     }
 
     /// Handles what became due for any reader, and wakes receivers. Returns when something is due next.
@@ -368,5 +420,6 @@ impl Drop for StreamCell {
     fn drop(&mut self) {
         let used = self.decide(|stream| memory_use(stream));
         self.budget.account(self.owner, used, MemoryUse::default());
+        self.used.cells().remove(&self.id);
     }
 }
