@@ -86,6 +86,8 @@ struct Told {
     history: CountHistory,
     /// When the last round was due, in ms since the node started.
     round_ms: u64,
+    /// The rows of the last request for a page, if they were made since that round.
+    table: Option<Arc<listing::BacklogTable>>,
 }
 
 impl Told {
@@ -95,17 +97,16 @@ impl Told {
     }
 
     /// The series of these queues and subscriptions; of all, the deleted ones too, if none are named.
-    fn series(&self, named: Option<&[Generation]>) -> Vec<&Series> {
-        match named {
-            Some(named) => named.iter().filter_map(|of| self.history.series.get(of)).collect(),
-            None => self.history.series.values().collect(),
-        }
+    fn series(&self, named: Option<&[Generation]>) -> impl Iterator<Item = &Series> {
+        let series = &self.history.series;
+        let all = named.is_none().then(|| series.values()).into_iter().flatten();
+        all.chain(named.unwrap_or_default().iter().filter_map(move |of| series.get(of)))
     }
 
     /// The present sum of some series, with their rates over the last 10 to 20 seconds.
-    fn present(&self, series: &[&Series], now_ms: u64) -> Sample {
+    fn present<'a>(&self, series: impl Iterator<Item = &'a Series>, now_ms: u64) -> Sample {
         let mut sum = Sum::default();
-        series.iter().for_each(|series| sum.add(&series.recent(self.step())));
+        series.for_each(|series| sum.add(&series.recent(self.step())));
         Sample::of(&sum, self.round_ms - self.step().saturating_sub(2) * STEP_MS, now_ms)
     }
 }
@@ -187,7 +188,7 @@ impl Backlogs {
             let others = backlogs.coordinator.layouts().others();
             let me = backlogs.coordinator.replica().node();
             let mut told = backlogs.told();
-            told.round_ms = round_ms;
+            (told.round_ms, told.table) = (round_ms, None);
             let step = told.step();
             for (node, counts) in &answers {
                 told.history.note(*node, counts, step, now_ms);
@@ -228,10 +229,7 @@ impl Backlogs {
             let told = backlogs.told();
             let last = told.round_ms / STEP_MS;
             let steps = (last + 1).saturating_sub(STEPS)..=last;
-            let mut sums = vec![Sum::default(); steps.clone().count()];
-            for series in told.series(named.as_deref()) {
-                series.add_to(steps.clone(), &mut sums);
-            }
+            let sums = history::sums(told.series(named.as_deref()), steps.clone());
             let sample = |(step, sum)| Sample::of(sum, STEP_MS, started_ms + step * STEP_MS);
             steps.zip(&sums).map(sample).collect()
         };
@@ -313,7 +311,7 @@ impl Watcher {
         backlogs.access.revalidate(&self.by).await?;
         let totals = |backlogs: &Backlogs, by: &Caller| {
             let (named, told) = (backlogs.seen_by(by), backlogs.told());
-            told.present(&told.series(named.as_deref()), backlogs.clock.wall_ms())
+            told.present(told.series(named.as_deref()), backlogs.clock.wall_ms())
         };
         backlogs.in_turn(&self.by, totals).await.map(Some)
     }

@@ -1,5 +1,7 @@
 //! This node's full copy of the decided records. Reads are local and never wait [G10].
 
+mod walks;
+
 use super::index::{ByUser, Index};
 use super::recovering::each_row;
 use super::registers::RegistersOpenError;
@@ -16,9 +18,6 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
-
-/// Records looked at by `page` under one hold of the lock.
-const PAGE_STRIDE: usize = 256;
 
 /// Reads rows of a table in the order of their keys, at most so many.
 pub trait Scan:
@@ -347,49 +346,6 @@ impl Catalog {
         let record_of =
             |key: &RecordKey| Some((key.clone(), Arc::clone(index.records.get(key)?.value())));
         index.strays.iter().take(SWEEP_BATCH_MAX).filter_map(record_of).collect()
-    }
-
-    /// Up to `limit` live records of a kind whose names begin with `prefix` and lie after `after`, in the
-    /// order of names, of those that `keep` accepts. The lock is not held while `keep` runs, so it may read
-    /// the catalog itself.
-    #[must_use]
-    pub fn page(
-        &self,
-        kind: Kind,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-        limit: usize,
-        keep: &dyn Fn(&RecordKey, &Record) -> bool,
-    ) -> Vec<(RecordKey, Arc<Record>)> {
-        let mut kept = Vec::new();
-        let mut from = match after {
-            Some(after) if after >= prefix => Bound::Excluded(RecordKey::new(kind, after)),
-            _ => Bound::Included(RecordKey::new(kind, prefix)),
-        };
-        while kept.len() < limit {
-            let stride = self.stride(from, prefix);
-            let Some((last, _)) = stride.last() else { break };
-            from = Bound::Excluded(last.clone());
-            let room = limit - kept.len();
-            let wanted = |(key, record): &(RecordKey, Arc<Record>)| {
-                record.state == RecordState::Live && keep(key, record)
-            };
-            kept.extend(stride.into_iter().filter(wanted).take(room));
-        }
-        kept
-    }
-
-    fn stride(&self, from: Bound<RecordKey>, prefix: &[u8]) -> Vec<(RecordKey, Arc<Record>)> {
-        let (Bound::Included(first) | Bound::Excluded(first)) = &from else { return Vec::new() };
-        let kind = first.kind;
-        let index = self.read();
-        index
-            .records
-            .range((from, Bound::Unbounded))
-            .take_while(|(key, _)| key.kind == kind && key.name.starts_with(prefix))
-            .take(PAGE_STRIDE)
-            .map(|(key, held)| (key.clone(), Arc::clone(held.value())))
-            .collect()
     }
 
     /// A user's sessions, the oldest first; at most a little over 100.

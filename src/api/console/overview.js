@@ -106,12 +106,12 @@ const nodes = (cluster) => card({ title: t("nodes") }, html`<ul class="rows">
 /** @param {"oldest_age" | "dead_letters" | "ready"} sort @param {number} limit */
 const firstBy = (sort, limit) => call("get", "/v1/backlogs", { query: { sort, limit } });
 
-/** @param {Backlog[]} rows The deepest are among them. */
+/** @param {Backlog[]} rows The deepest first. */
 function deepestCard(rows) {
   const columns = backlogColumns().filter(({ style }) => !style?.includes("widest")).slice(0, 5);
   const all = html`<a href="#/queues?sort=ready">${t("showAll")}</a>`;
   const begin = html`<a href="#/queues">${t("open.queues")}</a>`;
-  const waiting = rows.filter((row) => row.ready > 0).sort((one, other) => other.ready - one.ready).slice(0, DEEPEST);
+  const waiting = rows.filter((row) => row.ready > 0);
   const nothing = rows[0]
     ? empty(t("deepest.none"), t("deepest.noneText"))
     : empty(t("queue.none"), t("queue.noneText"), begin);
@@ -119,17 +119,13 @@ function deepestCard(rows) {
     waiting.length ? table(t("deepest"), waiting, (row) => row.name, columns) : nothing);
 }
 
-function Deepest() {
-  const loaded = useLoad(() => firstBy("ready", DEEPEST), []);
-  return html`<div>${shown(loaded, ({ items }) => deepestCard(items))}</div>`;
-}
+const loadLists = () =>
+  Promise.all([firstBy("oldest_age", OLDEST), firstBy("dead_letters", NAMED + 1), firstBy("ready", DEEPEST)]);
 
 export function OverviewPage() {
-  const loaded = useLoad(() => Promise.all([firstBy("oldest_age", OLDEST), firstBy("dead_letters", NAMED + 1)]), []);
+  const loaded = useLoad(loadLists, []);
   const { cluster, totals } = state;
-  const oldest = loaded.data?.[0];
-  // Each list is a walk over all queues. If this one has all in which messages wait, no third one is needed.
-  const hasAll = !oldest?.next_cursor || oldest.items.some((row) => row.ready + row.leased === 0);
+  const [oldest, , deepest] = loaded.data ?? [];
   return html`${heading({ title: t("nav.overview"), lead: oldest?.items[0] && countedAgo(oldest.age_ms) })}
     ${shown(loaded, ([oldest, deadest]) => {
       const concerns = [...clusterConcerns(cluster), ...backlogConcerns(oldest.items, deadest.items)];
@@ -139,7 +135,7 @@ export function OverviewPage() {
     ${tiles(totals)}
     ${h(Curves, null)}
     <div class="split">
-      ${oldest && (hasAll ? deepestCard(oldest.items) : h(Deepest, null))}
+      ${deepest && deepestCard(deepest.items)}
       ${cluster && nodes(cluster)}
     </div>`;
 }

@@ -29,6 +29,14 @@ pub(in crate::broker) fn right_words(rights: &BTreeSet<Right>) -> String {
     rights.iter().map(|right| right_name(*right)).collect::<Vec<_>>().join(",")
 }
 
+/// The rights of an enabled user on a queue or a topic; a right may come twice.
+fn held_rights<T: Object>(user: UserId, is_admin: bool, object: &T) -> impl Iterator<Item = Right> {
+    let all = if is_admin || object.owner() == user { T::RIGHTS } else { &[] };
+    let holders = [Grantee::Everyone, Grantee::User(user)].into_iter();
+    let grants = holders.filter_map(move |holder| object.grants().get(&holder));
+    all.iter().chain(grants.flat_map(|grant| &grant.rights)).copied()
+}
+
 impl Access {
     /// The caller's rights on a queue or a topic: all for its owner and administrators, for others those
     /// that grants give; with an API key only those in its scopes. Uses the user's current record, so that a
@@ -44,15 +52,18 @@ impl Access {
 
     /// The rights of a user on a queue or a topic, for what the broker does on the user's behalf.
     pub(crate) fn rights_of<T: Object>(&self, user: UserId, object: &T) -> BTreeSet<Right> {
-        let Some(admin) = self.enabled_user(user, |user| user.admin) else {
-            return BTreeSet::new();
-        };
-        if admin || object.owner() == user {
-            return T::RIGHTS.iter().copied().collect();
+        let admin = self.enabled_user(user, |user| user.admin);
+        admin.map(|admin| held_rights(user, admin, object).collect()).unwrap_or_default()
+    }
+
+    /// Tells whether the caller has any right on a queue or a topic. The user's record is read once, here, so the
+    /// result serves a walk over the catalog.
+    pub(crate) fn has_any_right<T: Object>(&self, by: &Caller) -> impl Fn(&T) -> bool {
+        let admin = self.enabled(by, |user| user.admin);
+        let is_in_scope = |right| by.scopes().is_none_or(|scopes| scopes.contains(&right));
+        move |object| {
+            admin.is_some_and(|admin| held_rights(by.user, admin, object).any(is_in_scope))
         }
-        let holders = [Grantee::Everyone, Grantee::User(user)];
-        let grants = holders.iter().filter_map(|holder| object.grants().get(holder));
-        grants.flat_map(|grant| grant.rights.iter().copied()).collect()
     }
 
     /// Whether the caller's credential is still valid: for waits that may outlast it [R45].
@@ -130,9 +141,9 @@ impl Access {
 
     /// Refuses when the caller has no right at all on a queue or a topic.
     pub(crate) fn require_any<T: Object>(&self, by: &Caller, object: &T) -> BrokerResult<()> {
-        match self.rights_on(by, object).is_empty() {
-            true => Err(Refusal::Forbidden { needs: T::ANY_RIGHT }),
-            false => Ok(()),
+        match self.has_any_right(by)(object) {
+            true => Ok(()),
+            false => Err(Refusal::Forbidden { needs: T::ANY_RIGHT }),
         }
     }
 

@@ -109,13 +109,14 @@ impl Series {
         sum
     }
 
-    /// Adds the series to the sums of some steps.
-    pub(super) fn add_to(&self, steps: RangeInclusive<u64>, sums: &mut [Sum]) {
-        if self.points.is_empty() {
+    /// Adds the series to the sums of the steps from `first` on, from its first point to its last.
+    fn add_to(&self, first: u64, sums: &mut [Sum]) {
+        let (Some(oldest), Some(newest)) = (self.points.first(), self.points.last()) else {
             return;
-        }
+        };
         let (mut points, mut level) = (self.points.iter().peekable(), Level::default());
-        for (step, sum) in steps.zip(sums) {
+        let before = oldest.first.saturating_sub(first) as usize;
+        for (step, sum) in (first..=newest.last).zip(sums).skip(before) {
             while let Some(past) = points.next_if(|point| point.last < step) {
                 level = past.sum.level;
             }
@@ -139,6 +140,30 @@ impl Series {
             is_merged
         });
     }
+}
+
+/// The sum of some series in each of some steps. A series that does not change costs one addition, not one per step.
+pub(super) fn sums<'a>(
+    series: impl Iterator<Item = &'a Series>,
+    steps: RangeInclusive<u64>,
+) -> Vec<Sum> {
+    let first = *steps.start();
+    let mut sums = vec![Sum::default(); steps.count()];
+    // For each step, the levels of the series whose last point was in the step before.
+    let mut ended = sums.clone();
+    for series in series {
+        series.add_to(first, &mut sums);
+        let after = series.points.last().map_or(0, |point| point.last + 1);
+        if let Some(sum) = ended.get_mut(after.saturating_sub(first) as usize) {
+            sum.add(&Sum { level: series.level(), ..Sum::default() });
+        }
+    }
+    let mut lasting = Sum::default();
+    for (sum, ended) in sums.iter_mut().zip(&ended) {
+        lasting.add(ended);
+        sum.add(&lasting);
+    }
+    sums
 }
 
 /// The series of all queues and subscriptions, by the generations of their records.
@@ -233,8 +258,7 @@ mod tests {
 
     /// Ready, arrived and left messages of all series, for each step.
     fn curve(history: &CountHistory, steps: RangeInclusive<u64>) -> Vec<(u64, f64, f64)> {
-        let mut sums = vec![Sum::default(); steps.clone().count()];
-        history.series.values().for_each(|series| series.add_to(steps.clone(), &mut sums));
+        let sums = sums(history.series.values(), steps);
         sums.iter().map(|sum| (sum.level.messages[0], sum.arrived, sum.left)).collect()
     }
 
@@ -249,9 +273,20 @@ mod tests {
         let expected =
             [(5, 0., 0.), (5, 0., 0.), (7, 10., 8.), (7, 0., 0.), (0, 0., 7.), (0, 0., 0.)];
         assert_eq!(curve(&history, 0..=5), expected);
+        assert_eq!(curve(&history, 1..=3), expected[1..=3]);
         assert_eq!(history.points(), 2);
         let recent = |step| history.series[&queue(1)].recent(step).left;
         assert_eq!([recent(4), recent(5), recent(6)], [7., 7., 0.]);
+    }
+
+    #[test]
+    fn a_series_counts_from_its_first_point_on_and_beyond_its_last() {
+        let mut history = CountHistory::default();
+        for (step, number, ready) in [(0, 1, 1), (2, 2, 10), (4, 2, 20), (5, 3, 100)] {
+            history.note(A, &[counts(number, ready, 0)], step, 0);
+        }
+        let ready: Vec<u64> = curve(&history, 1..=6).iter().map(|it| it.0).collect();
+        assert_eq!(ready, [1, 11, 11, 21, 121, 121]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::base::ids::{Generation, UserId};
 use crate::broker::cursors::{List, page_limit};
 use crate::broker::objects::name_of;
 use crate::broker::{BrokerResult, Caller, Page};
-use crate::protocol::record::{Kind, Record, RecordKey, Value};
+use crate::protocol::record::{Kind, Record, RecordKey, Right, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -74,8 +74,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Bytes that ascend in the order of the table. They are also the cursor behind this row.
-    fn rank(&self, sort: BacklogSort) -> Vec<u8> {
+    /// A number and the name, which ascend in the order of the table. They also make the cursor behind this row.
+    fn rank(&self, sort: BacklogSort) -> (u64, &[u8]) {
         let level = &self.sample.level;
         let number = match sort {
             BacklogSort::Name => 0,
@@ -88,7 +88,7 @@ impl Backlog {
             // By the time of the send, not by the age: the age grows between two pages.
             BacklogSort::OldestAge => level.oldest_sent_ms.wrapping_neg(),
         };
-        [&(!number).to_be_bytes(), self.name.as_bytes()].concat()
+        (!number, self.name.as_bytes())
     }
 }
 
@@ -103,15 +103,18 @@ pub struct BacklogPage {
     pub age_ms: u64,
 }
 
-type KeyedRecord = (RecordKey, Arc<Record>);
-
-/// A record that the caller may see.
-struct Visible {
-    key: RecordKey,
-    record: Arc<Record>,
-    /// Those whose counts make the row of a topic.
-    subscriptions: Option<Vec<Generation>>,
+/// All rows of one caller. A page of the console asks for several orders at once, and with 10,000 queues making the
+/// rows takes ten times as long as sorting them. They are kept until the next round of counts.
+pub(super) struct BacklogTable {
+    /// The user, the scopes of its key, the kind of rows, and the catalog's count of changes.
+    of: (UserId, Option<BTreeSet<Right>>, Option<BacklogKind>, u64),
+    /// The node's age when the rows were made, in ms.
+    made_ms: u64,
+    rows: Vec<Backlog>,
 }
+
+/// The owners and names of the queues that take the dead letters of other queues and of subscriptions.
+type DeadLetterQueues = BTreeMap<UserId, BTreeSet<Vec<u8>>>;
 
 impl Backlogs {
     /// A page of the rows that the caller may see. A row whose counts change between two pages may be on both, or
@@ -133,124 +136,148 @@ impl Backlogs {
         let parts: [&[u8]; 3] = [b"backlogs", &choices, search.as_bytes()];
         let list = List::new(&parts);
         let after = list.after(&self.keys, query.cursor.as_deref())?;
-        // With many queues each walk over the catalog takes milliseconds, so one serves both needs.
-        let queues = self.all(Kind::Queue);
-        let dead_letter_queues =
-            dead_letter_queues(queues.iter().chain(&self.all(Kind::Subscription)));
-        let mut visible = self.visible(by, query.kind, queues);
-        visible.retain(|it| {
-            search.is_empty() || name_of(&it.key).to_ascii_lowercase().contains(&search)
-        });
-        let (total, told) = (visible.len(), self.told());
-        let now = (self.clock.wall_ms(), self.age_ms());
-        // The page, and one row that tells whether another page follows.
-        let mut first = BTreeMap::new();
-        for row in visible.into_iter().filter_map(|it| row(&told, &it, &dead_letter_queues, now)) {
-            let rank = row.rank(query.sort);
-            let is_beyond = first.len() > limit && first.keys().next_back() < Some(&rank);
-            if !is_beyond && Some(&rank) > after.as_ref() {
-                first.insert(rank, row);
-            }
-            if first.len() > limit + 1 {
-                first.pop_last();
-            }
-        }
-        let age_ms = now.1.saturating_sub(told.round_ms);
+        let mut told = self.told();
+        let table = self.table(&mut told, by, query.kind);
+        let (round_ms, age_ms) = (told.round_ms, self.age_ms());
         drop(told);
-        let rows = first.into_values().collect();
-        let page = list.page(&self.keys, rows, limit, |row| row.rank(query.sort));
-        Ok(BacklogPage { page, total, age_ms })
+        let is_sought = |part: &[u8]| part.eq_ignore_ascii_case(search.as_bytes());
+        let is_found = |row: &&Backlog| {
+            search.is_empty() || row.name.as_bytes().windows(search.len()).any(is_sought)
+        };
+        let mut found: Vec<&Backlog> = table.rows.iter().filter(is_found).collect();
+        let total = found.len();
+        if let Some((number, name)) = after.as_ref().and_then(|after| after.split_first_chunk()) {
+            found.retain(|row| row.rank(query.sort) > (u64::from_be_bytes(*number), name));
+        }
+        // The page, and one row that tells whether another page follows.
+        let order =
+            |one: &&Backlog, other: &&Backlog| one.rank(query.sort).cmp(&other.rank(query.sort));
+        if found.len() > limit {
+            found.select_nth_unstable_by(limit, order);
+            found.truncate(limit + 1);
+        }
+        found.sort_unstable_by(order);
+        let (at_ms, kept_ms) = (self.clock.wall_ms(), age_ms.saturating_sub(table.made_ms));
+        let aged = |row: &Backlog| Backlog {
+            sample: Sample { at_ms, ..row.sample },
+            age_ms: row.age_ms.map(|ms| ms + kept_ms),
+            ..row.clone()
+        };
+        let page = list.page(&self.keys, found.into_iter().map(aged).collect(), limit, |row| {
+            let (number, name) = row.rank(query.sort);
+            [&number.to_be_bytes(), name].concat()
+        });
+        Ok(BacklogPage { page, total, age_ms: age_ms.saturating_sub(round_ms) })
+    }
+
+    /// All rows that the caller may see: those of the last request, if they still hold.
+    fn table(&self, told: &mut Told, by: &Caller, kind: Option<BacklogKind>) -> Arc<BacklogTable> {
+        // Read before the records, so that a change during the walk outdates the table.
+        let changes = *self.catalog.changed().borrow();
+        let of = (by.user, by.scopes().cloned(), kind, changes);
+        if let Some(table) = told.table.take().filter(|table| table.of == of) {
+            return told.table.insert(table).clone();
+        }
+        let (dead_letter_queues, made_ms) = (self.dead_letter_queues(), self.age_ms());
+        let mut rows = Vec::new();
+        self.each_visible(by, kind, &mut |key, record, counted| {
+            rows.extend(row(told, (key, record), counted, &dead_letter_queues, made_ms));
+        });
+        told.table.insert(Arc::new(BacklogTable { of, made_ms, rows })).clone()
     }
 
     /// The queues and subscriptions that the caller may see; `None`: all.
     pub(super) fn seen_by(&self, by: &Caller) -> Option<Vec<Generation>> {
-        let some = || self.visible(by, None, self.all(Kind::Queue));
-        (!self.access.is_admin(by)).then(|| some().iter().map(|it| it.record.generation).collect())
+        (!self.access.is_admin(by)).then(|| {
+            let mut seen = Vec::new();
+            self.each_visible(by, None, &mut |_, record, _| seen.push(record.generation));
+            seen
+        })
     }
 
-    fn all(&self, kind: Kind) -> Vec<KeyedRecord> {
-        self.catalog.page(kind, b"", None, usize::MAX, &|_, _| true)
-    }
-
-    /// `queues` are all that exist.
-    fn visible(
+    /// Shows `visit` each record that the caller may see, with the queue or subscriptions whose counts make its row.
+    /// `visit` must not read the catalog.
+    fn each_visible(
         &self,
         by: &Caller,
         kind: Option<BacklogKind>,
-        queues: Vec<KeyedRecord>,
-    ) -> Vec<Visible> {
-        let alone = |(key, record): KeyedRecord| Visible { key, record, subscriptions: None };
-        let has_a_right = |(_, record): &KeyedRecord| match &record.value {
-            Value::Queue(queue) => self.access.require_any(by, queue).is_ok(),
-            Value::Topic(topic) => self.access.require_any(by, topic).is_ok(),
-            _ => false,
-        };
-        if kind == Some(BacklogKind::Topic) {
-            let summed = |(key, record): KeyedRecord| {
-                let seen = self.objects.subscriptions_seen(by, &record).into_iter();
-                let subscriptions = Some(seen.map(|(_, it)| it.generation).collect());
-                Visible { key, record, subscriptions }
-            };
-            return self.all(Kind::Topic).into_iter().filter(has_a_right).map(summed).collect();
+        visit: &mut dyn FnMut(&RecordKey, &Record, &[Generation]),
+    ) {
+        if matches!(kind, None | Some(BacklogKind::Queue)) {
+            let has_a_right = self.access.has_any_right(by);
+            self.catalog.each_live(Kind::Queue, |key, record| {
+                if record.queue().is_some_and(&has_a_right) {
+                    visit(key, record, &[record.generation]);
+                }
+            });
         }
-        let mut visible = Vec::new();
-        if kind != Some(BacklogKind::Subscription) {
-            visible.extend(queues.into_iter().filter(has_a_right).map(alone));
+        if kind == Some(BacklogKind::Queue) {
+            return;
         }
-        if kind != Some(BacklogKind::Queue) {
+        let has_a_right = self.access.has_any_right(by);
+        for (key, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
             // A creator sees its subscription also without a right on the topic.
-            for (_, topic) in self.all(Kind::Topic) {
-                visible.extend(self.objects.subscriptions_seen(by, &topic).into_iter().map(alone));
+            let seen = self.objects.subscriptions_seen(by, &topic);
+            if kind != Some(BacklogKind::Topic) {
+                seen.iter().for_each(|(key, record)| visit(key, record, &[record.generation]));
+            } else if topic.topic().is_some_and(&has_a_right) {
+                let summed: Vec<_> = seen.iter().map(|(_, record)| record.generation).collect();
+                visit(&key, &topic, &summed);
             }
         }
-        visible
+    }
+
+    fn dead_letter_queues(&self) -> DeadLetterQueues {
+        let mut found = DeadLetterQueues::new();
+        for kind in [Kind::Queue, Kind::Subscription] {
+            self.catalog.each_live(kind, |_, record| {
+                let (owner, target) = match &record.value {
+                    Value::Queue(it) => (it.owner, &it.config.dead_letter),
+                    Value::Subscription(it) => (it.owner, &it.config.dead_letter),
+                    _ => return,
+                };
+                if let Some(name) = target {
+                    found.entry(owner).or_default().insert(name.as_bytes().to_vec());
+                }
+            });
+        }
+        found
     }
 }
 
-/// The owners and names of the queues that take the dead letters of some queues and subscriptions.
-fn dead_letter_queues<'a>(
-    sources: impl Iterator<Item = &'a KeyedRecord>,
-) -> BTreeSet<(UserId, String)> {
-    let target = |(_, record): &KeyedRecord| match &record.value {
-        Value::Queue(queue) => Some((queue.owner, queue.config.dead_letter.clone()?)),
-        Value::Subscription(it) => Some((it.owner, it.config.dead_letter.clone()?)),
-        _ => None,
-    };
-    sources.filter_map(target).collect()
-}
-
-/// The row of a record. `now` is the wall time and the node's age, in ms.
+/// The row of a record, at the node's age in ms. The time of its sample is set when the row is shown.
 fn row(
     told: &Told,
-    visible: &Visible,
-    dead_letter_queues: &BTreeSet<(UserId, String)>,
-    (wall_ms, age_ms): (u64, u64),
+    (key, record): (&RecordKey, &Record),
+    counted: &[Generation],
+    dead_letter_queues: &DeadLetterQueues,
+    age_ms: u64,
 ) -> Option<Backlog> {
-    let (kind, owner, is_paused) = match &visible.record.value {
+    let (kind, owner, is_paused) = match &record.value {
         Value::Queue(it) => (BacklogKind::Queue, it.owner, it.config.paused),
         Value::Topic(it) => (BacklogKind::Topic, it.owner, false),
         Value::Subscription(it) => (BacklogKind::Subscription, it.owner, it.config.paused),
         _ => return None,
     };
-    let own = [visible.record.generation];
-    let series = told.series(Some(visible.subscriptions.as_deref().unwrap_or(&own)));
-    let name = name_of(&visible.key);
-    let sample = told.present(&series, wall_ms);
-    let takes_dead_letters =
-        kind == BacklogKind::Queue && dead_letter_queues.contains(&(owner, name.clone()));
+    let (mut waiting, mut replicas_behind, mut oldest_count) = (0, 0, None);
+    let series = told.series(Some(counted)).inspect(|series| {
+        waiting += series.waiting;
+        replicas_behind = series.replicas_behind.max(replicas_behind);
+        oldest_count = oldest_count.max(Some(age_ms.saturating_sub(series.counted_ms)));
+    });
+    let sample = told.present(series, 0);
+    let takes_dead_letters = kind == BacklogKind::Queue
+        && dead_letter_queues.get(&owner).is_some_and(|names| names.contains(&key.name));
+    let level = sample.level;
     Some(Backlog {
         kind,
-        name,
+        name: name_of(key),
         owner,
         is_paused,
         sample,
-        dead_letters: if takes_dead_letters {
-            sample.level.total()
-        } else {
-            sample.level.messages[3]
-        },
-        waiting: series.iter().map(|it| it.waiting).sum(),
-        replicas_behind: series.iter().map(|it| it.replicas_behind).max().unwrap_or(0),
-        age_ms: series.iter().map(|it| age_ms.saturating_sub(it.counted_ms)).max(),
+        dead_letters: if takes_dead_letters { level.total() } else { level.messages[3] },
+        waiting,
+        replicas_behind,
+        age_ms: oldest_count,
     })
 }

@@ -77,6 +77,23 @@ async fn the_table_is_sorted_searched_and_paged() {
 }
 
 #[tokio::test]
+async fn the_table_follows_records_at_once_and_counts_with_each_round() {
+    let (broker, clock) = broker_and_clock();
+    let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+    let rows = async |by| table(&broker, by, BacklogQuery::default()).await;
+    fill(&broker, &root, "secret", 7).await;
+    assert_eq!([rows(&root).await, rows(&ana).await], ["secret=0", ""]);
+    fill(&broker, &ana, "own", 1).await;
+    assert_eq!(rows(&ana).await, "own=0");
+    round(&broker, 0).await;
+    assert_eq!(rows(&ana).await, "own=1");
+    clock.advance_ms(5_000);
+    let later =
+        broker.backlogs.list(&ana, BacklogQuery { limit: 1, ..by(BacklogSort::Name) }).await;
+    assert!(later.unwrap().page.items[0].sample.oldest_age_seconds() >= 5);
+}
+
+#[tokio::test]
 async fn a_user_learns_nothing_of_what_it_may_not_see() {
     let broker = broker();
     let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
