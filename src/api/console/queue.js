@@ -8,7 +8,7 @@ import { Consumers, Messages } from "./messages.js";
 import { badge, button, card, facts, failure, heading, note, shown, tabs, when } from "./parts.js";
 import { send } from "./send.js";
 import { dangerCard, Grants, QUEUE_SETTINGS, rightBadges, settingsCard, SUBSCRIPTION_SETTINGS } from "./settings.js";
-import { hrefOf, loadSource, STUCK_SECONDS } from "./source.js";
+import { hrefOf, linkOf, loadSource, STUCK_SECONDS } from "./source.js";
 import { isOwner, state, useLoad } from "./state.js";
 import { named, span, t } from "./text.js";
 import { move } from "./transfer.js";
@@ -21,9 +21,6 @@ export function filterView({ routing_key: key, attributes = {} } = {}) {
   if (conditions.length === 0) return t("filter.all");
   return html`<div class="named">${conditions.map((condition) => html`<code class="chip">${condition}</code>`)}</div>`;
 }
-
-/** The queue into which a subscription delivers. Such a one has no consumers. @param {Source["view"]} view */
-const linkOf = (view) => ("topic" in view ? view.config.deliver_to : undefined);
 
 /** @param {Source} source @param {boolean} paused */
 const setPaused = ({ name, calls }, paused) =>
@@ -121,7 +118,7 @@ function queueSettingsTab(source) {
   const mayRemove = !queue || isOwner(view);
   return html`${settingsCard(queue ? QUEUE_SETTINGS : SUBSCRIPTION_SETTINGS, view, change)}
     ${dangerCard([
-      may("manage") && [t("purge.lead"), button(t("purge"), () => purge(source), "danger")],
+      may("manage") && !linkOf(view) && [t("purge.lead"), button(t("purge"), () => purge(source), "danger")],
       mayRemove && [
         t(queue ? "queue.deleteLead" : "subscription.deleteText"),
         button(t(queue ? "queue.delete" : "subscription.delete"), remove, "danger"),
@@ -144,9 +141,8 @@ function sections(source, backlog, tab) {
   return tabs(hrefOf(name), tab, [
     { id: "summary", text: t("summary"), view: () => queueSummaryTab(source, letters) },
     may("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
-    may("browse") && !linkOf(view) &&
-      { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
-    (may("browse") || may("manage")) &&
+    may("browse") && { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
+    (may("browse") || may("manage")) && !linkOf(view) &&
       { id: "dead", text: t("nav.dead"), count: letters, view: () => h(DeadLetters, { source, letters }) },
     { id: "settings", text: t("settings"), view: () => queueSettingsTab(source) },
     queue !== undefined && isOwner(view) &&

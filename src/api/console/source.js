@@ -60,13 +60,18 @@ function subscriptionCalls(topic, subscription) {
   };
 }
 
+/** The queue into which a subscription delivers. Its messages are looked at there. @param {SourceView} view */
+export const linkOf = (view) => ("topic" in view ? view.config.deliver_to : undefined);
+
 /** @param {string} name `queue`, or `topic/subscription`. @returns {Promise<Source>} */
 export async function loadSource(name) {
   const [first = "", subscription] = name.split("/");
   const calls = subscription ? subscriptionCalls(first, subscription) : queueCalls(first);
   const view = await calls.view();
   /** @param {Right} right */
-  const may = (right) => ("my_rights" in view ? view.my_rights.includes(right) : right !== "send" && isOwner(view));
+  const applies = (right) => (linkOf(view) ? right === "manage" : right !== "send");
+  /** @param {Right} right */
+  const may = (right) => ("my_rights" in view ? view.my_rights.includes(right) : applies(right) && isOwner(view));
   return { name, queue: subscription ? undefined : name, view, calls, may };
 }
 
