@@ -24,6 +24,7 @@ from pathlib import Path
 import catalog
 import console_people as people
 import console_queues
+import console_refusals as refusals
 from console_kit import COUNTS, FILES, POLICY, ROOT, WIDE, Api, Cluster, Differs, Ui
 from console_kit import expect, install_axe, joined, until, want
 from playwright.sync_api import Error, sync_playwright
@@ -31,9 +32,11 @@ from swagger_ui import CHROMIUM, FLAGS
 
 BYTES_MAX = 150_000
 WORKERS = 16
+# Loads of a page for each figure of the first view.
+LOADS = 9
 COUNTED = [
-    "texts", "views", "runs of axe", "actions", "refusals", "things not offered", "hostile texts",
-    "attempts of a foreign page", "concerns",
+    "texts", "views", "runs of axe", "actions", "refusals", "kinds of refusal", "things not offered",
+    "hostile texts", "attempts of a foreign page", "concerns",
 ]
 
 
@@ -92,7 +95,7 @@ def spanish(ui, api):
 
 
 def ailments(ui, api):
-    """Full disks and wrong clocks are made by tests/ailments.py. Here the page is only told of them."""
+    """Wrong clocks, damage and old messages take long to make. Here the page is only told of them."""
     cluster = api("GET", "cluster")
     faults = ({"disk": "full", "damaged": True}, {"disk": "low", "clock_ahead_seconds": 90_000},
               {"state": "suspect", "streams_to_copy": 12, "clock_ahead_seconds": -600})
@@ -147,6 +150,9 @@ def grow(ui, api, cluster):
     ui.does("Set weight", "The c")
     settles(api, 4)
     want(sorted(it["weight"] for it in api("GET", "cluster/layout")["members"]) == [1, 1, 1, 2], "no weight is 2")
+    refusals.two_orders(ui, api, fourth)
+    settles(api, 4)
+    expect(ui.main.get_by_text("A change is under way")).to_have_count(0)
 
 
 def give_up(ui, api, cluster):
@@ -216,17 +222,8 @@ def replace_it(ui, api, cluster):
     order(ui, "Replace", lost)
     choice = ui.dialog.get_by_role("option", name=f":{newcomer.port}").get_attribute("value")
     ui.dialog.get_by_label("New node").select_option(choice)
-    layout = api("GET", "cluster/layout")
-    with ui.page.expect_response(lambda answer: answer.status == 202) as ordered:
-        ui.does("Replace", "The change has begun.")
-    # The change may be over at once. So the page is shown its beginning until it has been looked at.
-    begun = layout | {"change": ordered.value.json()}
-    ui.page.route("**/v1/cluster/layout", lambda route: route.fulfill(json=begun))
-    ui.sees("A change is under way", "parts are copied")
-    ui.audit("cluster-change")
-    ui.page.unroute("**/v1/cluster/layout")
+    ui.does("Replace", "The change has begun.")
     settles(api, 3)
-    expect(ui.main.get_by_text("A change is under way")).to_have_count(0)
     expect(ui.row(f":{lost.port}")).to_have_count(0)
 
 
@@ -263,31 +260,33 @@ def first_views(ui, token):
     context.add_init_script(f"if (location.host) sessionStorage.setItem('tertulia.token', '{token}'); {FIRST_VIEW}")
     page = context.new_page()
     session = context.new_cdp_session(page)
-    for cache in ("empty", "filled"):
-        for address in ("overview", "queues"):
-            times = []
-            for _ in range(5):
-                page.goto("about:blank")
-                if cache == "empty":
-                    session.send("Network.clearBrowserCache")
-                # The browser is still busy with the page that it has left.
-                page.wait_for_timeout(300)
-                page.goto(f"{ui.origin}/#/{address}", wait_until="commit")
-                times.append(page.wait_for_function("window.firstView").json_value())
-            print(f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
-                  f"({min(times):.0f} to {max(times):.0f})")
+    # The cases take turns, so that a busy moment of the machine does not fall on one of them.
+    cases = {(address, cache): [] for address in ("overview", "queues") for cache in ("empty", "filled")}
+    for (address, cache), times in list(cases.items()) * LOADS:
+        page.goto("about:blank")
+        if cache == "empty":
+            session.send("Network.clearBrowserCache")
+        # The browser is still busy with the page that it has left.
+        page.wait_for_timeout(300)
+        page.goto(f"{ui.origin}/#/{address}", wait_until="commit")
+        times.append(page.wait_for_function("window.firstView").json_value())
+    for (address, cache), times in cases.items():
+        print(f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
+              f"({min(times):.0f} to {max(times):.0f})")
     context.close()
 
 
 def many_queues(ui, api, count):
     owner, began = Api(api.node, "many", register=True), time.monotonic()
 
-    def make(worker):
-        client = catalog.Client(api.node, owner.token)
-        for n in range(worker, count, WORKERS):
-            until("a queue is made", lambda: client.call("PUT", f"/v1/queues/tenant-{n:05}", {})[0] in (200, 201))
-    with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
-        list(pool.map(make, range(WORKERS)))
+    def for_each(method, path, body):
+        def work(worker):
+            client = catalog.Client(api.node, owner.token)
+            for n in range(worker, count, WORKERS):
+                until(f"{method} {path}", lambda: client.call(method, f"/v1/queues/tenant-{n:05}{path}", body)[0] < 300)
+        with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
+            list(pool.map(work, range(WORKERS)))
+    for_each("PUT", "", {})
     print(f"  {count:,} queues are made in {time.monotonic() - began:.0f} s")
     last = f"tenant-{count - 1:05}"
     owner.send(f"queues/{last}", ["deep"] * 7)
@@ -303,12 +302,13 @@ def many_queues(ui, api, count):
     ui.fill({"Search queues": "no such <name>"})
     ui.sees("Nothing found")
     ui.page.goto("about:blank")
-    first_views(ui, owner.token)
-    # With more than a page of queues that hold messages, the deepest is not among the oldest.
-    for n in range(60):
-        owner.send(f"queues/tenant-{n:05}", ["shallow"] * (1 if n < 59 else 8))
+    # The first view is measured where it takes longest: with messages in every queue.
+    for_each("POST", "/messages", {"messages": [{"body": "shallow"}]})
+    owner.send("queues/tenant-00059", ["deepest, and not among the oldest"] * 8)
     ui.go("", "Overview")
     expect(ui.rows().first).to_contain_text("tenant-00059")
+    ui.page.goto("about:blank")
+    first_views(ui, owner.token)
 
 
 def scene(run, ui, *more):
@@ -348,7 +348,10 @@ def walk(browser, cluster, options, axe):
     scene(people.guest, ui, bob, api)
     bob.close()
     scene(people.credentials, ui, api)
-    scene(people.foreign_page, ui, api)
+    for run in (people.foreign_page, refusals.stale_messages, refusals.stale_subscription, refusals.stale_credentials):
+        scene(run, ui, api)
+    apart(refusals.stale_role, tab(), api)
+    apart(refusals.bad_proxy, tab(), api)
     apart(spanish, tab(1, locale="es-ES"), api)
     apart(ailments, tab(), api)
     apart(people.too_fast, tab(), api)
@@ -360,6 +363,8 @@ def walk(browser, cluster, options, axe):
     apart(many_queues, tab(), api, options.queues)
     apart(drain, tab(), api, cluster)
     apart(no_majority, tab(), api, cluster)
+    apart(refusals.restarts, tab(), api, cluster)
+    refusals.check_all_were_met()
 
 
 def main():

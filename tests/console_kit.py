@@ -25,9 +25,11 @@ POLICY = ("default-src 'none'; script-src 'self'; style-src 'self'; img-src 'sel
           "base-uri 'none'; form-action 'none'; frame-ancestors 'none'")
 WIDE, NARROW = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
 HOSTILE = '<img src=x onerror="window.hacked=1">'
-LATER = re.compile("Too few nodes answer|too much to do|Another change of the cluster|is not ready|the node answers")
+LATER = re.compile("Too few nodes answer|too much to do|Another change of the cluster|the node answers")
 
 COUNTS = collections.Counter()
+# The texts of all refusals that a scene has seen.
+REFUSALS = []
 expect.set_options(timeout=WAIT_SECONDS * 1000)
 
 
@@ -176,8 +178,8 @@ class Ui:
     def logged(self, line):
         # The browser logs each refusal of the API as an error; the scenes check those themselves.
         refusal = line.text.startswith("Failed to load resource") and "/v1/" in line.location["url"]
-        # And it asks for the icon at each change of the address, also of a node that is dead.
-        icon = "net::ERR_" in line.text and line.location["url"].endswith("/icon.svg")
+        # And it asks for the icon at each change of the address, also of a node that is dead or starting.
+        icon = re.search("net::ERR_|status of 503", line.text) and line.location["url"].endswith("/icon.svg")
         if line.type == "error" and not refusal and not icon:
             self.faults.append(f"{line.text} ({line.location['url']})")
 
@@ -290,7 +292,9 @@ class Ui:
         self.refusal(said)
 
     def refusal(self, said):
-        expect(self.scope().get_by_role("alert").filter(has_text=said).first).to_be_visible()
+        alert = self.scope().get_by_role("alert").filter(has_text=said).first
+        expect(alert).to_be_visible()
+        REFUSALS.append(alert.inner_text())
         COUNTS["refusals"] += 1
 
     def sees(self, *texts):

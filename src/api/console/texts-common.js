@@ -233,7 +233,6 @@ export const COMMON_TEXTS = {
   "problem.topic-not-found": ["There is no such topic.", "Ese tópico no existe."],
   "problem.subscription-not-found": ["There is no such subscription.", "Esa suscripción no existe."],
   "problem.message-not-found": ["This message is not here any more.", "Este mensaje ya no está aquí."],
-  "problem.body-timeout": ["The request took too long. Try again.", "La petición tardó demasiado. Inténtalo de nuevo."],
   "problem.name-taken": ["This name is taken.", "Este nombre ya está en uso."],
   "problem.config-differs": ["It exists already, with other settings.", "Ya existe, con otros ajustes."],
   "problem.not-empty": ["It still has messages.", "Todavía tiene mensajes."],
@@ -270,16 +269,8 @@ export const COMMON_TEXTS = {
     "Responden muy pocos nodos. Arranca los que están caídos.",
   ],
   "problem.overloaded": [
-    "The broker has too much to do. Try again soon.",
-    "El bróker tiene demasiado trabajo. Inténtalo en un momento.",
+    "The broker has too much to do, or no room left.",
+    "El bróker tiene demasiado trabajo, o no le queda espacio.",
   ],
   "problem.starting": ["The node is starting. Try again soon.", "El nodo está arrancando. Inténtalo en un momento."],
-  "problem.not-ready": [
-    "The node is not ready. Try again, or use another one.",
-    "El nodo no está listo. Inténtalo de nuevo o usa otro.",
-  ],
-  "problem.not-a-member": [
-    "This node is no member of the cluster. Use another one.",
-    "Este nodo no es miembro del clúster. Usa otro.",
-  ],
 };
