@@ -106,7 +106,7 @@ pub struct BacklogPage {
 /// All rows of one caller. A page of the console asks for several orders at once, and with 10,000 queues making the
 /// rows takes ten times as long as sorting them. They are kept until the next round of counts.
 pub(super) struct BacklogTable {
-    /// The user, the scopes of its key, the kind of rows, and the catalog's count of changes.
+    /// The user, the scopes of its key, the kind of rows, and the digest of all records.
     of: (UserId, Option<BTreeSet<Right>>, Option<BacklogKind>, u64),
     /// The node's age when the rows were made, in ms.
     made_ms: u64,
@@ -173,8 +173,7 @@ impl Backlogs {
     /// All rows that the caller may see: those of the last request, if they still hold.
     fn table(&self, told: &mut Told, by: &Caller, kind: Option<BacklogKind>) -> Arc<BacklogTable> {
         // Read before the records, so that a change during the walk outdates the table.
-        let changes = *self.catalog.changed().borrow();
-        let of = (by.user, by.scopes().cloned(), kind, changes);
+        let of = (by.user, by.scopes().cloned(), kind, self.catalog.digest());
         if let Some(table) = told.table.take().filter(|table| table.of == of) {
             return told.table.insert(table).clone();
         }
