@@ -62,7 +62,7 @@ def stale_subscription(ui, api):
     ui.go(f"{feed}/settings", "feed")
     ui.open("Purge")
     api("DELETE", feed)
-    until("the name is free", lambda: api.answer("PUT", feed, {"deliver_to": "stale"})[0] == 201)
+    until("the name is free", lambda: api.answer("PUT", feed, {"deliver_to": "stale"})[0] < 300)
     ui.refused("Purge", "This subscription delivers into a queue.")
     ui.leave("Cancel")
     ui.sees("Delete subscription")

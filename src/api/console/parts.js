@@ -57,7 +57,8 @@ export function failure(error) {
   const sentence = named("problem", code, t("refused"));
   const faults = errors.filter(({ message }) => !detail?.includes(message));
   // For these the broker only repeats the sentence, or names a parameter for which the dialog has a choice.
-  const isSaid = ["not-empty", "still-owns"].includes(code) || `${detail}.`.toLowerCase() === sentence.toLowerCase();
+  const isSaid = ["not-empty", "still-owns", "message-not-found"].includes(code) ||
+    `${detail}.`.toLowerCase() === sentence.toLowerCase();
   return html`<div role="alert">${note("bad", html`
     <strong>${sentence}</strong>
     ${outcome === "unknown" && html`<p>${t("outcomeUnknown")}</p>`}
