@@ -33,9 +33,13 @@ async fn a_queue_needs_upkeep_only_with_a_lease_a_waiting_receiver_or_a_key() {
     assert!(!needs_upkeep());
 
     let (waits, long) = (Notify::new(), ReceiveRequest { wait_seconds: 20, ..once });
+    let while_it_waits = async {
+        waits.notified().await;
+        (needs_upkeep(), replica.awaited().len())
+    };
     tokio::select! {
         _ = broker.messages.receive(&ana, Q, long, || waits.notify_one()) => panic!("it has not waited"),
-        () = waits.notified() => assert!(needs_upkeep() && replica.awaited().len() == 1),
+        seen = while_it_waits => assert_eq!(seen, (true, 1)),
     }
     assert!(!needs_upkeep());
 
