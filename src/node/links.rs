@@ -21,8 +21,8 @@ use crate::membership::{Ailments, Member, MembershipParts};
 use crate::metadata::{Catalog, Layouts, RECORDS_CALL};
 use crate::replication::Replication;
 use crate::replication::operations::wire::FORWARD_CALL;
-use crate::replication::quorum::peers::{REPAIR_CALL, REPLICA_CALL};
-use crate::replication::server::{forward_handler, repair_handler, replica_handler};
+use crate::replication::quorum::peers::REPAIR_CALL;
+use crate::replication::server::{forward_handler, repair_handler, replica_handlers};
 use crate::rpc::{
     Callers, Dialer, Doors, Handler, LinkParts, Myself, NO_CLUSTER, PeerLink, Whereabouts,
 };
@@ -224,11 +224,11 @@ impl PeerLinks {
         let doors = self.doors_for_strangers(self.me, spawn);
         let replica = replication.coordinator.replica();
         let mut handlers = BTreeMap::from([
-            (REPLICA_CALL, replica_handler(replica.clone())),
             (REPAIR_CALL, repair_handler(replica.clone())),
             (FORWARD_CALL, forward_handler(replication.operations.clone())),
             (RECORDS_CALL, records),
         ]);
+        handlers.extend(replica_handlers(replica));
         let starts = self.strangers.get_key_value(&STARTS_CALL);
         handlers.extend(starts.map(|(kind, handler)| (*kind, handler.clone())));
         spawn.task(Box::pin(replication.maintenance.clone().run_repair(roster.clone())));

@@ -9,6 +9,7 @@ pub(super) mod closings;
 pub mod damaged;
 pub(super) mod eligibility;
 mod expiry;
+mod leasing;
 pub(super) mod loading;
 pub(super) mod missed;
 pub mod routes;
@@ -25,14 +26,12 @@ use crate::base::clock::ServiceClock;
 use crate::base::hlc::HlcClock;
 use crate::base::ids::{Boot, Generation, NodeId, SubscriptionId};
 use crate::base::seams::Spawn;
-use crate::message::envelope::Envelope;
 use crate::metadata::{Catalog, Layouts};
 use crate::protocol::op::{
-    Answer, Change, LeaseOp, LeaseVote, OpHeader, ReplicaRefusal, Reply, Request, Seal, SettleOp,
-    SubscriptionOp, Voter,
+    Answer, Change, OpHeader, ReplicaRefusal, Reply, Request, Seal, SettleOp, SubscriptionOp, Voter,
 };
 use crate::protocol::stream::{Bounds, Stream, StreamKind};
-use crate::store::{Admission, NoRoom, Store, Ticket, WriteClass};
+use crate::store::{Admission, Flush, NoRoom, Store, StoreClosed, Ticket, WriteClass};
 use cache::LoadedStreams;
 use damaged::Damaged;
 use rows::{ROW_BYTES, row_ops};
@@ -126,7 +125,8 @@ impl Replica {
         used
     }
 
-    fn used_cells(&self) -> Vec<Arc<StreamCell>> {
+    /// The cells that background work looks at.
+    pub(crate) fn used_cells(&self) -> Vec<Arc<StreamCell>> {
         self.used.streams().into_iter().filter_map(|stream| self.loaded.get(stream)).collect()
     }
 
@@ -288,7 +288,12 @@ impl Replica {
         self.parts.store.submit(admission, row_ops(generation, stream, changes))
     }
 
-    pub(super) async fn reply(&self, ticket: Ticket, answer: Answer) -> Result<Reply, StoreFailed> {
+    /// Answers when the commit is durable [R6].
+    pub(super) async fn reply(
+        &self,
+        ticket: impl Future<Output = Result<u64, StoreClosed>>,
+        answer: Answer,
+    ) -> Result<Reply, StoreFailed> {
         let commit = ticket.await.map_err(|_| StoreFailed)?;
         let voter = Voter { node: self.parts.node, boot: self.parts.boot, commit };
         Ok(Reply { voter, answer })
@@ -302,47 +307,50 @@ impl Replica {
         Reply { voter, answer: Answer::Refused(refusal) }
     }
 
-    /// Waits until a ticket of [`Replica::lease`] is durable, and answers with its votes.
-    ///
-    /// # Errors
-    /// [`StoreFailed`].
-    pub async fn leased(
-        &self,
-        ticket: Ticket,
-        votes: Vec<LeaseVote>,
-    ) -> Result<Reply, StoreFailed> {
-        self.reply(ticket, Answer::Leased(votes)).await
-    }
-
     /// Answers a request of any coordinator.
     ///
     /// # Errors
     /// [`StoreFailed`]: whether it was done is not known.
     pub async fn handle(&self, request: &Request) -> Result<Reply, StoreFailed> {
+        self.handle_with(request, Flush::Now).await
+    }
+
+    /// Like [`Self::handle`]. `flush` says when a single Store, Lease or Settle is synced, and so answered.
+    pub(super) async fn handle_with(
+        &self,
+        request: &Request,
+        flush: Flush,
+    ) -> Result<Reply, StoreFailed> {
         let _pass = self.parts.layouts.pass();
         if let Err(refusal) = self.check_member() {
             return Ok(self.refuse(refusal));
         }
         let Request::Bundle(requests) = request else {
-            return match self.act(request).await {
-                Ok((ticket, answer)) => self.reply(ticket, answer).await,
+            return match self.act(request, flush).await {
+                Ok((ticket, answer)) => {
+                    self.reply(self.store().durable(ticket, flush), answer).await
+                }
                 Err(refusal) => Ok(self.refuse(refusal)),
             };
         };
         let mut answers = Vec::with_capacity(requests.len());
         for request in requests {
-            let answer = self.act(request).await.map(|(_, answer)| answer);
+            let answer = self.act(request, Flush::Now).await.map(|(_, answer)| answer);
             answers.push(answer.unwrap_or_else(Answer::Refused));
         }
         // Commits are durable in their order: this one is after all of them.
         self.reply(self.parts.store.barrier(), Answer::Bundle(answers)).await
     }
 
-    async fn act(&self, request: &Request) -> Result<(Ticket, Answer), ReplicaRefusal> {
+    async fn act(
+        &self,
+        request: &Request,
+        flush: Flush,
+    ) -> Result<(Ticket, Answer), ReplicaRefusal> {
         match request {
-            Request::Store(op) => self.store_op(op).await,
-            Request::Lease(op) => self.lease_op(op).await,
-            Request::Settle(op) => self.settle_op(op).await,
+            Request::Store(op) => self.store_op(op, flush).await,
+            Request::Lease(op) => self.lease_op(op, flush).await,
+            Request::Settle(op) => self.settle_op(op, flush).await,
             Request::Seal(header, seal) => self.seal_op(header, seal).await,
             Request::Census(header) => self.census(header).await,
             Request::Context(header) => self.context(header).await,
@@ -359,61 +367,15 @@ impl Replica {
         }
     }
 
-    async fn lease_op(&self, op: &LeaseOp) -> Result<(Ticket, Answer), ReplicaRefusal> {
-        let cell = self.cell(op.header.stream).await?;
-        let mut op = op.clone();
-        if !op.purpose.needs_expiry() {
-            let (ticket, votes) = self.lease(&cell, &mut op)?;
-            return Ok((ticket, Answer::Leased(votes)));
-        }
-        let over = self.are_over(&cell, &op).await?;
-        let mut is_over = over.iter().copied();
-        op.dots.retain(|_| is_over.next().unwrap_or(false));
-        let (ticket, granted) = self.lease(&cell, &mut op)?;
-        let mut granted = granted.into_iter();
-        let vote = |is_over| match is_over {
-            true => granted.next().unwrap_or(LeaseVote::NotFit { due_in_ms: 0 }),
-            false => LeaseVote::NotFit { due_in_ms: 0 },
-        };
-        Ok((ticket, Answer::Leased(over.into_iter().map(vote).collect())))
-    }
-
-    /// A counter above every one that was granted, also by replicas that were given up [R24].
-    pub(super) fn next_counter(&self, stream: &Stream, reader: SubscriptionId) -> u64 {
-        stream.next_counter(reader).max(self.parts.layouts.now().seats.first_counter())
-    }
-
-    /// Votes on a lease of a loaded stream. A counter of 0 is replaced by the next one, in the
-    /// same decision: no other lease comes between [R24].
-    ///
-    /// # Errors
-    /// [`ReplicaRefusal`], and nothing was granted.
-    pub fn lease(
+    async fn settle_op(
         &self,
-        cell: &Arc<StreamCell>,
-        op: &mut LeaseOp,
-    ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaRefusal> {
-        let _pass = self.parts.layouts.pass();
-        self.check_view(&op.header)?;
-        let payload = |e: &Arc<Envelope>| e.sealed.len();
-        let bytes =
-            op.dots.iter().map(|d| ROW_BYTES + d.envelope.as_ref().map_or(0, payload)).sum();
-        let admission = self.admit(WriteClass::Reserve, bytes)?;
-        let wall_ms = self.parts.hlc.wall_ms();
-        self.decide(cell, op.reader, |stream, now_ms| {
-            if op.counter == 0 {
-                op.counter = stream.draw_counter(op.reader, self.next_counter(stream, op.reader));
-            }
-            let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
-            Ok((self.submit(admission, cell.generation, stream, changes), votes))
-        })
-    }
-
-    async fn settle_op(&self, op: &SettleOp) -> Result<(Ticket, Answer), ReplicaRefusal> {
+        op: &SettleOp,
+        flush: Flush,
+    ) -> Result<(Ticket, Answer), ReplicaRefusal> {
         let cell = self.cell_of(&op.header).await?;
         let reasons: usize = op.reasons.values().map(|sealed| ROW_BYTES + sealed.len()).sum();
         let bytes = op.items.len() * ROW_BYTES + reasons;
-        let admission = self.admit(WriteClass::Reserve, bytes)?;
+        let admission = self.admit(WriteClass::Reserve, bytes)?.with(flush);
         let wall_ms = self.parts.hlc.wall_ms();
         let (ticket, votes) = self.decide(&cell, op.reader, |stream, now_ms| {
             let (votes, changes) = stream.settle(op, now_ms, wall_ms)?;

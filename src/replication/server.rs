@@ -5,6 +5,8 @@ use super::operations::receive::{Granted, ReceiveError};
 use super::operations::wire::{Forwarded, Forwardee, StreamVersion};
 use super::quorum::coordinator::StreamRef;
 use super::quorum::deadline::Deadline;
+use super::quorum::peers::{REPLICA_CALL, SPARE_CALL};
+use super::quorum::spares::SPARE_TIME;
 use super::repair::{RepairAnswer, RepairRequest};
 use super::replica::Replica;
 use crate::base::encode::encode;
@@ -13,6 +15,7 @@ use crate::base::rules::{Rule, rule_on};
 use crate::protocol::op::{ReplicaRefusal, Reply, Request};
 use crate::protocol::record::Record;
 use crate::rpc::Handler;
+use crate::store::Flush;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -146,9 +149,14 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
     })
 }
 
-/// Answers other coordinators' calls with this replica.
+/// Answers other coordinators' calls with this replica: the handlers, by the kind of call.
 #[must_use]
-pub fn replica_handler(replica: Arc<Replica>) -> Handler {
+pub fn replica_handlers(replica: &Arc<Replica>) -> [(u16, Handler); 2] {
+    let kinds = [(REPLICA_CALL, Flush::Now), (SPARE_CALL, Flush::Within(SPARE_TIME))];
+    kinds.map(|(kind, flush)| (kind, replica_handler(replica.clone(), flush)))
+}
+
+fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
     Arc::new(move |body: Bytes, _left| {
         let replica = replica.clone();
         Box::pin(async move {
@@ -156,7 +164,7 @@ pub fn replica_handler(replica: Arc<Replica>) -> Handler {
                 // A newer protocol: refused before any write.
                 return Some(encode_reply(&replica.refuse(ReplicaRefusal::ViewChanged)));
             };
-            let reply = replica.handle(&request).await.ok()?;
+            let reply = replica.handle_with(&request, flush).await.ok()?;
             Some(encode_reply(&reply))
         })
     })

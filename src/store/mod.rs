@@ -22,6 +22,7 @@ mod journal;
 mod memtable;
 mod mirror;
 mod opening;
+mod queue;
 mod record;
 mod schema;
 mod search;
@@ -31,6 +32,7 @@ mod writer;
 pub use ballast::is_lack_of_room;
 pub use codec::Row;
 pub use disk::{FileDisk, LockedOrIo};
+pub use queue::{Flush, Ticket};
 pub use space::{Admission, NoRoom, WriteClass};
 
 use crate::base::seams::{Disk, Spawn};
@@ -38,16 +40,14 @@ use crate::config::StoreSettings;
 use checkpoint::Checkpointer;
 use database::Rows;
 use mirror::RowCopy;
+use queue::QueueSender;
 use space::Space;
-use std::future::Future;
 use std::io;
 use std::ops::Bound;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use thiserror::Error;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
 
 /// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
@@ -290,9 +290,8 @@ impl OpenStore {
             last_word: AtomicU64::new(last_commit),
             failed: watch::Sender::new(false),
         });
-        let (messages, ended) =
-            Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
-        Store { shared, messages, ended }
+        let (queue, ended) = Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
+        Store { shared, queue, ended }
     }
 }
 
@@ -301,7 +300,7 @@ impl OpenStore {
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<StoreState>,
-    messages: mpsc::UnboundedSender<WriterCommand>,
+    queue: QueueSender,
     ended: watch::Receiver<()>,
 }
 
@@ -366,6 +365,17 @@ impl Store {
         self.send(Some(admission), ops, true)
     }
 
+    /// Awaits the ticket of a submission that was [admitted with this flush](Admission::with).
+    ///
+    /// # Errors
+    /// [`StoreClosed`].
+    pub async fn durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
+        match flush {
+            Flush::Now => ticket.await,
+            Flush::Within(time) => self.queue.wake_within(time, ticket).await,
+        }
+    }
+
     /// A ticket that resolves when all that was submitted before is durable.
     pub fn barrier(&self) -> Ticket {
         self.send(None, Vec::new(), true)
@@ -383,9 +393,7 @@ impl Store {
         while let Some(key) = from {
             let (done, rest) = oneshot::channel();
             let step = SweepStep { table, prefix: prefix.to_vec(), from: key, done };
-            self.messages.send(WriterCommand::Sweep(step)).map_err(|_| StoreClosed)?;
-            // The writer seals its last record only when nothing is queued behind a submission.
-            self.barrier().await?;
+            self.queue.send(WriterCommand::Sweep(step), Flush::Now)?;
             from = rest.await.map_err(|_| StoreClosed)?;
         }
         Ok(())
@@ -394,9 +402,10 @@ impl Store {
     fn send(&self, admission: Option<Admission>, ops: Vec<RowOp>, is_note: bool) -> Ticket {
         let (done, ticket) = oneshot::channel();
         let bytes = ops.iter().map(RowOp::bytes).sum();
+        let flush = admission.as_ref().map_or(Flush::Now, |admission| admission.flush);
         let submission = Submission { ops, bytes, admission, is_note, done };
         // A writer that stopped drops it, which resolves the ticket.
-        let _ = self.messages.send(WriterCommand::Submit(submission));
+        let _ = self.queue.send(WriterCommand::Submit(submission), flush);
         Ticket(ticket)
     }
 
@@ -465,21 +474,8 @@ impl Store {
     /// are refused.
     pub async fn close(mut self) {
         // An error means that it is closing already; its end is waited for all the same.
-        let _ = self.messages.send(WriterCommand::Close);
+        let _ = self.queue.send(WriterCommand::Close, Flush::Now);
         while self.ended.changed().await.is_ok() {}
-    }
-}
-
-/// Resolves with the commit's number once the submission is durable.
-#[must_use]
-#[derive(Debug)]
-pub struct Ticket(oneshot::Receiver<u64>);
-
-impl Future for Ticket {
-    type Output = Result<u64, StoreClosed>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|number| number.map_err(|_| StoreClosed))
     }
 }
 

@@ -3,6 +3,7 @@
 //! The one guard before every write. It refuses early, so that memory stays bounded and a full disk
 //! never reaches a commit [R9].
 
+use super::Flush;
 use crate::base::limits::{
     COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_RESERVES, MEMTABLE_ROWS_MAX,
     STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
@@ -81,6 +82,15 @@ pub(super) struct Space {
 pub struct Admission {
     space: Arc<Space>,
     bytes: usize,
+    pub(super) flush: Flush,
+}
+
+impl Admission {
+    /// Sets when the write is synced; without this, at once.
+    pub fn with(mut self, flush: Flush) -> Self {
+        self.flush = flush;
+        self
+    }
 }
 
 impl std::fmt::Debug for Admission {
@@ -119,7 +129,7 @@ impl Space {
             .waiting
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, more)
             .map_err(|_| NoRoom::Full)?;
-        let admission = Admission { space: self.clone(), bytes };
+        let admission = Admission { space: self.clone(), bytes, flush: Flush::Now };
         if class == WriteClass::Growth {
             self.refresh(REFRESH_IDLE);
             // Waiting bytes are spoken for, and so is the batch that is being written now.

@@ -96,6 +96,39 @@ async fn a_barrier_waits_for_all_before_it_and_costs_no_commit() {
     assert_eq!(store.commit_number(), 1);
 }
 
+/// Submits a row whose fsync may wait for so many seconds, and returns the wait for it.
+fn put_off(store: &Store, seconds: u64) -> impl Future<Output = Result<u64, StoreClosed>> {
+    let flush = Flush::Within(std::time::Duration::from_secs(seconds));
+    let admission = store.admit(WriteClass::Growth, 100).unwrap().with(flush);
+    store.durable(store.submit(admission, vec![put(Table::Grants, b"k", b"late")]), flush)
+}
+
+#[tokio::test]
+async fn a_write_that_may_wait_is_committed_with_the_next_after_its_time_and_at_the_end() {
+    let home = Home::new();
+    let store = home.start(0);
+    let first = put_off(&store, 3_600);
+    assert_eq!(store.barrier().await, Ok(1));
+    assert_eq!(first.await, Ok(1));
+    assert_eq!(put_off(&store, 0).await, Ok(2));
+    let last = put_off(&store, 3_600);
+    store.clone().close().await;
+    assert_eq!(last.await, Ok(3));
+}
+
+#[test]
+fn the_writer_is_woken_for_a_write_that_may_wait_only_when_its_caller_leaves() {
+    use futures_util::FutureExt as _;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let _entered = runtime.enter();
+    let ((sender, mut receiver), hour) = (queue::queue(), std::time::Duration::from_secs(3_600));
+    sender.send(WriterCommand::Close, Flush::Within(hour)).unwrap();
+    assert_eq!(sender.wake_within(hour, std::future::ready(7)).now_or_never(), Some(7));
+    assert_eq!(receiver.wait().now_or_never(), None);
+    assert_eq!(sender.wake_within(hour, std::future::pending::<()>()).now_or_never(), None);
+    assert_eq!(receiver.wait().now_or_never(), Some(Some(())));
+}
+
 #[tokio::test]
 async fn a_scan_keeps_to_its_bounds_and_its_limit() {
     let home = Home::new();

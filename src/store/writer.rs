@@ -9,6 +9,7 @@ use super::checkpoint::{Checkpoint, Checkpointer};
 use super::database::{Rows, without_panic};
 use super::journal::Appender;
 use super::memtable::{Changes, RowValue};
+use super::queue::{QueueReceiver, QueueSender, queue};
 use super::space::{Admission, REFRESH_BUSY, Space};
 use super::{RowOp, Stamper, Table, record};
 use crate::base::limits::{COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_TIME};
@@ -128,7 +129,7 @@ impl ActiveSegment {
 
 pub(super) struct Writer {
     shared: Arc<StoreState>,
-    queue: mpsc::UnboundedReceiver<WriterCommand>,
+    queue: QueueReceiver,
     stamp: Stamper,
     appender: Appender,
     segment: ActiveSegment,
@@ -240,9 +241,9 @@ impl Writer {
         shared: Arc<StoreState>,
         checkpointer: Checkpointer,
         stamp: Stamper,
-    ) -> (mpsc::UnboundedSender<WriterCommand>, watch::Receiver<()>) {
+    ) -> (QueueSender, watch::Receiver<()>) {
         let ((commands, queue), (jobs, mut waiting)) =
-            (mpsc::unbounded_channel(), mpsc::unbounded_channel::<CheckpointJob>());
+            (queue(), mpsc::unbounded_channel::<CheckpointJob>());
         let (_ended, ended) = watch::channel(());
         let writer = Self {
             appender: Appender::new(shared.rows.journal.clone(), &checkpointer.position),
@@ -284,19 +285,13 @@ impl Writer {
         }
     }
 
-    /// Waits for a submission and takes what is queued behind it; `None` when no more will come.
+    /// Waits to be woken, and takes the queued submissions, which may be none; `None` when no more will come.
     async fn next_batch(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
-        let first = match self.held.take() {
-            Some(held) => held,
-            None => loop {
-                let message = self.queue.recv().await?;
-                if let Some(submission) = self.open_message(message) {
-                    break submission;
-                }
-            },
-        };
-        batch.push(first);
+        match self.held.take() {
+            Some(held) => batch.push(held),
+            None => self.queue.wait().await?,
+        }
         if self.is_crowded {
             // Threads that wait for a core go first: what they submit is in this commit and not in one of
             // its own. A single submitter is not to wait for threads that submit nothing.
@@ -304,7 +299,7 @@ impl Writer {
         }
         // Several commits fill a segment well, and only a single submission can be too large for one.
         let bytes_max = COMMIT_BYTES_MAX.min(self.shared.rows.journal.segment_bytes as usize / 4);
-        while let Ok(message) = self.queue.try_recv() {
+        while let Some(message) = self.queue.take() {
             let Some(next) = self.open_message(message) else { continue };
             if !batch.has_room_for(&next, bytes_max) {
                 self.held = Some(next);
@@ -324,7 +319,6 @@ impl Writer {
                 None
             }
             WriterCommand::Close => {
-                // What was sent before still comes; what is sent from now on is refused.
                 self.queue.close();
                 None
             }
@@ -347,7 +341,7 @@ impl Writer {
                 self.shared.last_word.store(number, Ordering::Release);
             }
         }
-        if self.held.is_none() && self.queue.is_empty() {
+        if self.held.is_none() && self.queue.is_idle() {
             self.appender.seal().map_err(|error| error.to_string())?;
         }
         batch.is_durable(number);
@@ -429,9 +423,7 @@ impl Writer {
         self.shared.fail(why);
         drop(batch);
         self.held = None;
-        self.queue.close();
-        // Drained to the end, with the ones being sent at this moment: no ticket waits for ever.
-        while self.queue.recv().await.is_some() {}
+        self.queue.discard().await;
         let _ = self.take_checkpointer().await;
     }
 }

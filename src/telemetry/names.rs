@@ -182,6 +182,8 @@ pub const METRICS: &[Metric] = &[
         "Datagrams thrown away: of strangers, repeated, bent, or not to be put together."),
     metric("tertulia_gathered_requests_total", Counter, Count, &[],
         "Sends, receives and settlements that were decided together with an earlier one, and needed no quorum of their own."),
+    metric("tertulia_spares_hurried_total", Counter, Count, &[],
+        "Replicas that were allowed to put off their fsync and were then needed, as the others were late or disagreed."),
     metric("tertulia_commits_total", Counter, Count, &[],
         "Commits of the store."),
     metric("tertulia_commit_rows", Histogram, Count, &[],

@@ -51,15 +51,13 @@ use tertulia::replication::operations::settle::Settled;
 use tertulia::replication::operations::wait::Listening;
 use tertulia::replication::operations::wire::{FORWARD_CALL, Forwarded, Forwardee};
 use tertulia::replication::quorum::coordinator::{Coordinator, CoordinatorParts, StreamRef};
-use tertulia::replication::quorum::peers::{
-    CallError, Peer, Peers, REPAIR_CALL, REPLICA_CALL, RemotePeer,
-};
+use tertulia::replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
 use tertulia::replication::repair::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
 use tertulia::replication::replica::damaged::Damaged;
 use tertulia::replication::replica::stream_cell::Side;
 use tertulia::replication::replica::timers::Timers;
 use tertulia::replication::replica::{Replica, ReplicaParts, settings};
-use tertulia::replication::server::{forward_handler, repair_handler, replica_handler};
+use tertulia::replication::server::{forward_handler, repair_handler, replica_handlers};
 use tertulia::rpc;
 use tertulia::security::keys::{ClusterSecret, DataKey, Keys};
 use tertulia::store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
@@ -444,11 +442,10 @@ impl Three {
         let at: SocketAddr = format!("127.0.0.1:{}", 7_000 + node).parse().unwrap();
         let listener = net.bind(at).await.unwrap();
         let Member { replica, operations, .. } = &self.0.members[node];
-        let handlers = Arc::new(BTreeMap::from([
-            (REPLICA_CALL, replica_handler(replica.clone())),
-            (REPAIR_CALL, repair_handler(replica.clone())),
-            (FORWARD_CALL, forward_handler(operations.clone())),
-        ]));
+        let mut handlers = BTreeMap::from(replica_handlers(replica));
+        handlers.insert(REPAIR_CALL, repair_handler(replica.clone()));
+        handlers.insert(FORWARD_CALL, forward_handler(operations.clone()));
+        let handlers = Arc::new(handlers);
         let serving = spawn.clone();
         spawn.task(Box::pin(async move {
             while let Ok((stream, _)) = listener.accept().await {

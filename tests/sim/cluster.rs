@@ -93,6 +93,7 @@ fn look_within(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + us
             shared.saw(sometimes::RENEWED, damaged.saturating_sub(left) as u64);
             damaged = left;
             shared.damaged.borrow_mut().insert(id, left);
+            shared.commits.borrow_mut().insert(id, replica.store().commit_number());
             for cell in replica.loaded() {
                 let (holes, ended) = cell.decide(|s| (s.count_holes(), s.has_ended_lives()));
                 shared.saw(sometimes::DAMAGED, u64::from(holes > 0));

@@ -28,6 +28,7 @@ mod net;
 mod operator;
 mod rng;
 mod sometimes;
+mod spares;
 mod spawn;
 mod topics;
 mod workload;

@@ -62,6 +62,8 @@ pub struct Shared {
     pub lost: RefCell<BTreeSet<String>>,
     /// How many streams are damaged, for each node.
     pub damaged: RefCell<BTreeMap<u64, usize>>,
+    /// The number of each node's last commit.
+    pub commits: RefCell<BTreeMap<u64, u64>>,
     /// The zone of each machine; empty: none.
     pub zones: RefCell<Vec<String>>,
     /// From when until when two of five members were away, in ms.

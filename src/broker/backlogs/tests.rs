@@ -3,10 +3,10 @@ use super::*;
 use crate::broker::objects::subscriptions::trial::Trial;
 use crate::broker::testing::{broker, broker_and_clock, fault, log_in, user};
 use crate::broker::{
-    Body, Broker, Durability, Messages, OutgoingMessage, QueueChange, ReceiveRequest,
+    Body, Broker, Credential, Durability, Messages, OutgoingMessage, QueueChange, ReceiveRequest,
     SubscriptionChange, TopicChange,
 };
-use crate::protocol::record::Filter;
+use crate::protocol::record::{Filter, Right};
 
 fn messages(count: usize) -> Vec<OutgoingMessage> {
     (0..count).map(|_| OutgoingMessage::of(Body::Text("x".into()))).collect()
@@ -91,6 +91,19 @@ async fn the_table_follows_records_at_once_and_counts_with_each_round() {
     let later =
         broker.backlogs.list(&ana, BacklogQuery { limit: 1, ..by(BacklogSort::Name) }).await;
     assert!(later.unwrap().page.items[0].sample.oldest_age_seconds() >= 5);
+}
+
+#[tokio::test]
+async fn a_limited_key_does_not_get_the_kept_table_of_its_user() {
+    let broker = broker();
+    let ana = user(&broker, "ana").await;
+    fill(&broker, &ana, "own", 0).await;
+    let scopes = Some([Right::Publish].into());
+    let made = broker.access.create_api_key(&ana, "publisher", None, scopes.clone()).await;
+    let credential = Credential::ApiKey { id: made.unwrap().1.id, scopes };
+    let limited = Caller { credential, admin: false, ..ana.clone() };
+    assert_eq!(table(&broker, &ana, BacklogQuery::default()).await, "own=0");
+    assert_eq!(table(&broker, &limited, BacklogQuery::default()).await, "");
 }
 
 #[tokio::test]

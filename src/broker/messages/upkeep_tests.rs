@@ -24,6 +24,7 @@ async fn a_queue_needs_upkeep_only_with_a_lease_a_waiting_receiver_or_a_key() {
     let needs_upkeep = || !replica.in_need_of_upkeep().is_empty();
     send(&broker, &ana, None).await;
     assert_eq!((replica.loaded().len(), needs_upkeep()), (1, false));
+    assert!(replica.used_cells().is_empty(), "the next round does not look at it");
 
     let once = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
     let mut leased = broker.messages.receive(&ana, Q, once.clone(), || ()).await.unwrap();

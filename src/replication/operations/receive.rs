@@ -19,7 +19,7 @@ use crate::protocol::op::{
 };
 use crate::protocol::quorum::Tally;
 use crate::protocol::stream::{PickedMessage, Place};
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replication::quorum::routing::Route;
 use crate::replication::replica::stream_cell::{Side, StreamCell};
 use serde::{Deserialize, Serialize};
@@ -390,15 +390,15 @@ impl Operations {
         let granted = Granted { operations, stream, reader, deliveries, is_repeat: false };
         let replica = replica.clone();
         let local = async move { replica.leased(ticket, votes).await };
-        let fallback = Arc::new(Request::Lease(with_payload));
-        self.count_grants(granted, Arc::new(Request::Lease(op)), fallback, local).await
+        let [request, fallback] = [op, with_payload].map(|op| Arc::new(Request::Lease(op)));
+        let request = QuorumRequest { fallback: Some(fallback), ..QuorumRequest::of(request) };
+        self.count_grants(granted, request, local).await
     }
 
     async fn count_grants(
         self: &Arc<Self>,
         mut granted: Granted,
-        request: Arc<Request>,
-        fallback: Arc<Request>,
+        request: QuorumRequest,
         local: impl Future<
             Output = Result<crate::protocol::op::Reply, crate::replication::replica::StoreFailed>,
         > + Send
@@ -412,7 +412,7 @@ impl Operations {
         let mut answers = Tally::new(view.clone());
         let mut heard = Heard::default();
         self.coordinator
-            .ask(&asked, request, Some(fallback), local, |node, answer| {
+            .ask(&asked, request, local, |node, answer| {
                 match answer {
                     Ok(Answer::Leased(votes)) => {
                         answers.yes(node);

@@ -9,7 +9,7 @@ use crate::layout::view::View;
 use crate::protocol::lease::Attempt;
 use crate::protocol::op::{Answer, OpHeader, ReplicaRefusal, Request};
 use crate::protocol::quorum::reached;
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replication::replica::Replica;
 use crate::store::Ticket;
 use std::cmp::Reverse;
@@ -56,21 +56,24 @@ impl Operations {
             (&stream.view, Arc::new(Request::LeaseOn(stream.header(), reader, dot)));
         let (mut reports, mut refusal, majority) = (LeaseReports::default(), None, Notify::new());
         let local = self.coordinator.own_vote(request.clone());
-        let asking = self.coordinator.ask(stream, request, None, local, |node, answer| {
-            match answer {
-                Ok(Answer::Held(running)) => drop(reports.0.insert(node, running.first().copied())),
-                Ok(Answer::Refused(why)) => refusal = Some(why),
-                _ => {}
-            }
-            if !reports.is_majority(view, |_| true) {
-                return false;
-            }
-            majority.notify_one();
-            reports
-                .possible(view)
-                .iter()
-                .all(|lease| reports.is_majority(view, |it| is_same(it, lease)))
-        });
+        let asking =
+            self.coordinator.ask(stream, QuorumRequest::of(request), local, |node, answer| {
+                match answer {
+                    Ok(Answer::Held(running)) => {
+                        reports.0.insert(node, running.first().copied());
+                    }
+                    Ok(Answer::Refused(why)) => refusal = Some(why),
+                    _ => {}
+                }
+                if !reports.is_majority(view, |_| true) {
+                    return false;
+                }
+                majority.notify_one();
+                reports
+                    .possible(view)
+                    .iter()
+                    .all(|lease| reports.is_majority(view, |it| is_same(it, lease)))
+            });
         // A silent replica must not keep a manager from ending a lease.
         let patience = async {
             majority.notified().await;

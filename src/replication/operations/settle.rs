@@ -7,7 +7,7 @@ use crate::protocol::op::{
     Answer, QuorumOutcome, Reasons, ReplicaRefusal, Request, SettleItem, SettleOp, SettleVote,
 };
 use crate::protocol::quorum::Tally;
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replication::quorum::peers::CallError;
 use std::sync::Arc;
 
@@ -108,7 +108,7 @@ impl Operations {
         let request = Arc::new(Request::Settle(op));
         let local = self.coordinator.own_vote(request.clone());
         self.coordinator
-            .ask(stream, request, None, local, |node, answer| {
+            .ask(stream, QuorumRequest::of(request), local, |node, answer| {
                 for (i, tally) in tallies.iter_mut().enumerate() {
                     match &answer {
                         Ok(Answer::Settled(votes)) => match votes.get(i) {

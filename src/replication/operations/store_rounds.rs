@@ -8,7 +8,7 @@ use crate::message::envelope::Envelope;
 use crate::protocol::op::{Answer, ReplicaRefusal, Reply, Request, StoreOp, StoreVote};
 use crate::protocol::quorum::Tally;
 use crate::protocol::stream::MessageId;
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replication::quorum::peers::CallError;
 use crate::replication::replica::StoreFailed;
 use crate::replication::replica::rows::ROW_BYTES;
@@ -89,35 +89,35 @@ impl Operations {
                 && number > self.replica.minted(stream.generation)
         };
         let certain = Notify::new();
-        let counting =
-            self.coordinator.ask(stream, request.clone(), None, local, |node, answer| {
-                for (i, sent) in sent.iter_mut().enumerate() {
-                    match &answer {
-                        Ok(Answer::Stored(votes)) => match votes.get(i) {
-                            Some(StoreVote::KnownUpTo(number)) if is_beyond(*number) => {
-                                beyond = beyond.max(*number);
-                                sent.lost(node);
-                            }
-                            vote => sent.count(node, vote),
-                        },
-                        Ok(Answer::Refused(why)) => {
-                            has_moved |= *why == ReplicaRefusal::ViewChanged;
-                            sent.refuse(node, *why);
+        let asked = QuorumRequest { needs_all: all_copies, ..QuorumRequest::of(request.clone()) };
+        let counting = self.coordinator.ask(stream, asked, local, |node, answer| {
+            for (i, sent) in sent.iter_mut().enumerate() {
+                match &answer {
+                    Ok(Answer::Stored(votes)) => match votes.get(i) {
+                        Some(StoreVote::KnownUpTo(number)) if is_beyond(*number) => {
+                            beyond = beyond.max(*number);
+                            sent.lost(node);
                         }
-                        Err(CallError::NotAsked) => {
-                            sent.refuse(node, ReplicaRefusal::Overloaded);
-                        }
-                        Ok(_) | Err(CallError::Lost) => sent.lost(node),
+                        vote => sent.count(node, vote),
+                    },
+                    Ok(Answer::Refused(why)) => {
+                        has_moved |= *why == ReplicaRefusal::ViewChanged;
+                        sent.refuse(node, *why);
                     }
+                    Err(CallError::NotAsked) => {
+                        sent.refuse(node, ReplicaRefusal::Overloaded);
+                    }
+                    Ok(_) | Err(CallError::Lost) => sent.lost(node),
                 }
-                let is_certain = sent.iter().all(Sent::is_certain);
-                if !is_certain {
-                    early(&|at| sent[at].stored_anew());
-                } else if all_copies {
-                    certain.notify_one();
-                }
-                is_certain && (!all_copies || sent.iter().all(|sent| sent.tally.complete()))
-            });
+            }
+            let is_certain = sent.iter().all(Sent::is_certain);
+            if !is_certain {
+                early(&|at| sent[at].stored_anew());
+            } else if all_copies {
+                certain.notify_one();
+            }
+            is_certain && (!all_copies || sent.iter().all(|sent| sent.tally.complete()))
+        });
         tokio::select! {
             biased;
             () = counting => {}

@@ -9,7 +9,7 @@ use crate::protocol::op::{
 };
 use crate::protocol::quorum::Tally;
 use crate::protocol::stream::{Place, Stream};
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replication::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 
@@ -73,7 +73,7 @@ impl Operations {
         let request = Arc::new(Request::Lease(op));
         let local = self.coordinator.own_vote(request.clone());
         self.coordinator
-            .ask(stream, request, None, local, |node, answer| {
+            .ask(stream, QuorumRequest::of(request), local, |node, answer| {
                 match answer {
                     Ok(Answer::Leased(votes)) => {
                         highest = highest.max(count(&mut tallies, node, &votes));

@@ -6,7 +6,6 @@
 //! little to do, each request leaves at once by itself.
 
 use super::answers::Answers;
-use super::coordinator::needs_payload;
 use super::deadline::Deadline;
 use super::peers::{CallError, Peer};
 use crate::base::ids::{Generation, NodeId};
@@ -16,7 +15,7 @@ use crate::base::limits::{
 use crate::base::rules::{Rule, rule_on};
 use crate::base::seams::Spawn;
 use crate::crdt::context::DotSet;
-use crate::protocol::op::{Answer, ReplicaRefusal, Request, StoreOp};
+use crate::protocol::op::{Answer, LeaseVote, ReplicaRefusal, Reply, Request, StoreOp};
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,8 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const COURIERS_MAX: usize = 2;
 
 /// A request on its way to one replica.
-pub(in crate::replication) struct BatchedCall {
-    /// Of a kind that [may be batched](BatchedCall::may_be).
+pub(in crate::replication) struct PeerCall {
     pub(in crate::replication) request: Arc<Request>,
     /// The request with payloads, sent to a replica that lacks one [R27].
     pub(in crate::replication) fallback: Option<Arc<Request>>,
@@ -35,9 +33,9 @@ pub(in crate::replication) struct BatchedCall {
     pub(in crate::replication) answers: Answers,
 }
 
-impl BatchedCall {
+impl PeerCall {
     /// Whether a request may be batched. One that makes the replica read its disk would hold the others up.
-    pub(in crate::replication) fn may_be(request: &Request) -> bool {
+    pub(in crate::replication) fn may_be_batched(request: &Request) -> bool {
         match request {
             Request::Store(_) | Request::Settle(_) => true,
             Request::Lease(op) => !op.purpose.needs_expiry(),
@@ -95,9 +93,15 @@ impl BatchedCall {
     }
 
     /// Sends this request in a call of its own.
-    async fn go(&self, peer: &dyn Peer, node: NodeId) {
+    pub(super) async fn go(&self, peer: &dyn Peer, node: NodeId) {
         let answer = ask(peer, node, &self.request, self.deadline).await;
         self.end(peer, node, answer).await;
+    }
+
+    /// Sends this request to a spare replica, in a call of its own: a batch would wait behind it.
+    pub(super) async fn go_to_spare(&self, peer: &dyn Peer, node: NodeId) {
+        let reply = peer.call_as_spare(self.request.clone(), self.deadline.left()).await;
+        self.end(peer, node, reply.and_then(|reply| vote_of(node, reply))).await;
     }
 
     /// Passes the answer on. If the replica lacks a payload, sends the fallback and passes on that answer.
@@ -116,7 +120,7 @@ impl BatchedCall {
 #[derive(Default)]
 struct Road {
     couriers: usize,
-    waiting: VecDeque<BatchedCall>,
+    waiting: VecDeque<PeerCall>,
 }
 
 /// The key of a queue: the replica, the stream, and whether it is for Stores.
@@ -144,12 +148,12 @@ impl Roads {
 }
 
 impl Batcher {
-    /// Sends a request to a replica in the background, by itself or in a batch.
+    /// Sends a request that [may be batched](PeerCall::may_be_batched) to a replica in the background, by itself or in a batch.
     pub(in crate::replication) fn carry(
         self: &Arc<Self>,
         spawn: &dyn Spawn,
         (node, peer): (NodeId, Arc<dyn Peer>),
-        parcel: BatchedCall,
+        parcel: PeerCall,
     ) {
         let Some((stream, is_store)) = parcel.route() else { return };
         let to = (node, stream, is_store);
@@ -173,7 +177,7 @@ impl Batcher {
     }
 
     /// Queues a request; returns whether one more task is needed to send from this queue.
-    fn put(&self, to: To, parcel: BatchedCall) -> bool {
+    fn put(&self, to: To, parcel: PeerCall) -> bool {
         let mut roads = self.roads();
         let bytes = parcel.size().1;
         if !roads.has_room(to, bytes) {
@@ -190,11 +194,11 @@ impl Batcher {
     }
 
     /// The first requests of a queue that fit into one call. None: the sending task ends.
-    fn take(&self, to: To) -> Vec<BatchedCall> {
+    fn take(&self, to: To) -> Vec<PeerCall> {
         let mut guard = self.roads();
         let Roads { roads, waiting_bytes } = &mut *guard;
         let Some(route) = roads.get_mut(&to) else { return Vec::new() };
-        let mut taken: Vec<BatchedCall> = Vec::new();
+        let mut taken: Vec<PeerCall> = Vec::new();
         let (mut messages, mut bytes) = (0, 0);
         while let Some(next) = route.waiting.front() {
             let (more, weight) = next.size();
@@ -219,7 +223,7 @@ impl Batcher {
 }
 
 /// Sends a batch as one call, and gives each request its part of the answer.
-async fn deliver(peer: &dyn Peer, node: NodeId, parcels: Vec<BatchedCall>) {
+async fn deliver(peer: &dyn Peer, node: NodeId, parcels: Vec<PeerCall>) {
     let (parcels, late): (Vec<_>, Vec<_>) =
         parcels.into_iter().partition(|parcel| !parcel.deadline.left().is_zero());
     for parcel in late {
@@ -258,6 +262,11 @@ async fn deliver(peer: &dyn Peer, node: NodeId, parcels: Vec<BatchedCall>) {
     }
 }
 
+/// Whether a replica lacks what it is to lease [R27].
+fn needs_payload(answer: &Answer) -> bool {
+    matches!(answer, Answer::Leased(votes) if votes.contains(&LeaseVote::NeedsPayload))
+}
+
 /// Whether a replica may refuse one Store for this and take another with the same header.
 fn is_of_one(refusal: ReplicaRefusal) -> bool {
     !matches!(
@@ -273,8 +282,8 @@ fn is_of_one(refusal: ReplicaRefusal) -> bool {
 }
 
 /// Merges a batch into one request. Either all are Stores with equal headers, or none is a Store.
-fn merge(parcels: &[BatchedCall]) -> Arc<Request> {
-    let stores = || parcels.iter().filter_map(BatchedCall::store);
+fn merge(parcels: &[PeerCall]) -> Arc<Request> {
+    let stores = || parcels.iter().filter_map(PeerCall::store);
     let Some(first) = stores().next() else {
         return Arc::new(Request::Bundle(parcels.iter().map(|it| (*it.request).clone()).collect()));
     };
@@ -282,14 +291,18 @@ fn merge(parcels: &[BatchedCall]) -> Arc<Request> {
     Arc::new(Request::Store(StoreOp { header: first.header, envelopes, closed: DotSet::new() }))
 }
 
-/// Asks a replica for its vote. A vote counts only from the node that was asked [R1, R18].
+/// Asks a replica for its vote.
 async fn ask(
     peer: &dyn Peer,
     node: NodeId,
     request: &Arc<Request>,
     deadline: Deadline,
 ) -> Result<Answer, CallError> {
-    let reply = peer.call(request.clone(), deadline.left()).await?;
+    vote_of(node, peer.call(request.clone(), deadline.left()).await?)
+}
+
+/// A vote counts only from the node that was asked [R1, R18].
+fn vote_of(node: NodeId, reply: Reply) -> Result<Answer, CallError> {
     let is_its_own = reply.voter.node == node || !rule_on(Rule::OnlyReplicasVote);
     if is_its_own { Ok(reply.answer) } else { Err(CallError::Lost) }
 }
@@ -303,7 +316,7 @@ mod tests {
     use crate::crdt::dot::Dot;
     use crate::layout::view::ViewId;
     use crate::message::envelope::{Envelope, Header};
-    use crate::protocol::op::{OpHeader, Reply, StoreVote, Voter};
+    use crate::protocol::op::{OpHeader, StoreVote, Voter};
     use crate::replication::quorum::answers::answers;
     use bytes::Bytes;
     use futures_util::future::BoxFuture;
@@ -368,8 +381,7 @@ mod tests {
         let mut told = Vec::new();
         for request in requests {
             let (answers, answered) = answers(1);
-            let parcel =
-                BatchedCall { request, fallback: None, deadline: Deadline::begin(), answers };
+            let parcel = PeerCall { request, fallback: None, deadline: Deadline::begin(), answers };
             couriers.carry(&SystemSpawn, (PEER, peer.clone()), parcel);
             told.push(answered);
         }
@@ -436,8 +448,7 @@ mod tests {
                 vec![Arc::new(Envelope { sealed: sealed.clone(), ..(*op.envelopes[0]).clone() })];
             let (answers, answered) = answers(1);
             let request = Arc::new(Request::Store(op));
-            let parcel =
-                BatchedCall { request, fallback: None, deadline: Deadline::begin(), answers };
+            let parcel = PeerCall { request, fallback: None, deadline: Deadline::begin(), answers };
             couriers.carry(&SystemSpawn, (PEER, peer.clone()), parcel);
             told.push(answered);
             tokio::task::yield_now().await;

@@ -4,10 +4,11 @@
 //! as the outcome is certain, and leaves the rest to finish in the background. With a replica set
 //! of one it does exactly the same.
 
-use super::answers::{Answers, NodeAnswer, answers};
-use super::batching::{BatchedCall, Batcher};
+use super::answers::{Answered, NodeAnswer, answers};
+use super::batching::{Batcher, PeerCall};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
+use super::spares::{SpareRound, Spares};
 use crate::base::cluster_clock::ClusterClock;
 use crate::base::ids::{Generation, NodeId};
 use crate::base::rng::Rng;
@@ -16,9 +17,7 @@ use crate::layout::view::View;
 use crate::membership::Members;
 use crate::message::envelope::{Content, Envelope};
 use crate::metadata::Layouts;
-use crate::protocol::op::{
-    Answer, LeaseVote, OpHeader, QuorumOutcome, ReplicaRefusal, Reply, Request, Seal,
-};
+use crate::protocol::op::{Answer, OpHeader, QuorumOutcome, ReplicaRefusal, Reply, Request, Seal};
 use crate::protocol::quorum::{Tally, fewest_answers};
 use crate::protocol::record::Value;
 use crate::replication::replica::{Replica, StoreFailed};
@@ -30,6 +29,7 @@ use std::future::Future;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// How long a change of the layout usually takes to reach another node.
 const VIEW_TIME: Duration = Duration::from_millis(100);
@@ -74,6 +74,22 @@ impl StreamRef {
     }
 }
 
+/// What the replicas of a stream are asked.
+pub(in crate::replication) struct QuorumRequest {
+    pub(in crate::replication) request: Arc<Request>,
+    /// The request with payloads, for a replica that lacks one [R27].
+    pub(in crate::replication) fallback: Option<Arc<Request>>,
+    /// The caller waits for every replica, so none is a spare.
+    pub(in crate::replication) needs_all: bool,
+}
+
+impl QuorumRequest {
+    /// A request without a fallback, for which a majority is enough.
+    pub(in crate::replication) fn of(request: Arc<Request>) -> Self {
+        Self { request, fallback: None, needs_all: false }
+    }
+}
+
 /// What a coordinator is made of.
 pub struct CoordinatorParts {
     /// This node's replica.
@@ -98,14 +114,15 @@ pub struct Coordinator {
     /// Keys and views of the streams in use; rebuilt from the records at will.
     streams: RwLock<BTreeMap<Generation, (DataKey, View)>>,
     couriers: Arc<Batcher>,
+    spares: Spares,
 }
 
 impl Coordinator {
     /// A coordinator on this node's replica.
     #[must_use]
     pub fn new(parts: CoordinatorParts) -> Arc<Self> {
-        let (streams, couriers) = (RwLock::default(), Arc::default());
-        Arc::new(Self { parts, streams, couriers })
+        let (streams, couriers, spares) = Default::default();
+        Arc::new(Self { parts, streams, couriers, spares })
     }
 
     /// This node's replica.
@@ -204,12 +221,11 @@ impl Coordinator {
 
     /// Sends a request to the replicas of a stream, until the operation's deadline [R54]. `local` is this
     /// node's own vote. `each` gets every answer once and returns whether the outcome is certain; calls still
-    /// under way then go on in the background. `fallback` is sent to a replica that lacks a payload [R27].
+    /// under way then go on in the background.
     pub(in crate::replication) async fn ask(
         &self,
         stream: &StreamRef,
-        request: Arc<Request>,
-        fallback: Option<Arc<Request>>,
+        QuorumRequest { request, fallback, needs_all }: QuorumRequest,
         local: impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static,
         mut each: impl FnMut(NodeId, Result<Answer, CallError>) -> bool + Send,
     ) {
@@ -234,11 +250,13 @@ impl Coordinator {
             }
             return;
         }
-        let (answers, mut answered) = answers(fewest_answers(&stream.view));
+        let (answers, answered) = answers(fewest_answers(&stream.view));
         let spawn = self.parts.replica.spawn();
+        let mut round =
+            (!needs_all && Spares::suit(&request)).then(|| self.spares.begin(&replicas));
         for node in replicas.iter().copied().filter(|node| *node != me) {
-            let asked = (request.clone(), fallback.clone());
-            self.ask_one(node, deadline, asked, answers.clone());
+            let (request, fallback, answers) = (request.clone(), fallback.clone(), answers.clone());
+            self.ask_one(node, PeerCall { request, fallback, deadline, answers }, round.as_mut());
         }
         // A node that is no replica has no vote.
         if replicas.contains(&me) {
@@ -249,9 +267,19 @@ impl Coordinator {
             }));
         }
         drop(answers);
-        let expiry = tokio::time::sleep(deadline.left());
-        tokio::pin!(expiry);
-        let mut open: Vec<NodeId> = replicas;
+        self.collect(answered, (&replicas, round), deadline, each).await;
+    }
+
+    /// Passes the answers to `each` until it is certain or the deadline has come, and hurries the spares if they are
+    /// needed.
+    async fn collect(
+        &self,
+        mut answered: Answered,
+        (replicas, mut round): (&[NodeId], Option<SpareRound>),
+        deadline: Deadline,
+        mut each: impl FnMut(NodeId, Result<Answer, CallError>) -> bool + Send,
+    ) {
+        let (mut open, ends) = (replicas.to_vec(), Instant::now() + deadline.left());
         let mut hear = |open: &mut Vec<NodeId>, told: Vec<NodeAnswer>| {
             told.into_iter().any(|(node, answer)| {
                 open.retain(|n| *n != node);
@@ -259,9 +287,23 @@ impl Coordinator {
             })
         };
         while !open.is_empty() {
-            tokio::select! {
-                told = answered.next() => if hear(&mut open, told) { return },
-                () = &mut expiry => break,
+            let hurry_at = round.as_ref().filter(|it| it.has_spares()).map(|it| it.hurry_at);
+            let until = hurry_at.map_or(ends, |at| at.min(ends));
+            let is_late = match tokio::time::timeout_at(until, answered.next()).await {
+                Err(_) if until == ends => break,
+                Err(_) => true,
+                Ok(told) => {
+                    if hear(&mut open, told) {
+                        return round.map_or((), |it| self.spares.end(&it, replicas, open));
+                    }
+                    false
+                }
+            };
+            if let Some(round) = round.as_mut().filter(|it| is_late || it.needs_spares(&open)) {
+                self.hurry(
+                    round.take_spares().into_iter().filter(|it| open.contains(it)),
+                    deadline,
+                );
             }
         }
         if hear(&mut open, answered.rest()) {
@@ -272,38 +314,30 @@ impl Coordinator {
         }
     }
 
+    fn hurry(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
+        for peer in spares.filter_map(|node| self.parts.peers.get(node)) {
+            metrics::counter!("tertulia_spares_hurried_total").increment(1);
+            self.parts.replica.spawn().task(peer.hurry(deadline.left()));
+        }
+    }
+
     /// Asks one replica, in the background.
-    fn ask_one(
-        &self,
-        node: NodeId,
-        deadline: Deadline,
-        (request, fallback): (Arc<Request>, Option<Arc<Request>>),
-        answers: Answers,
-    ) {
+    fn ask_one(&self, node: NodeId, call: PeerCall, round: Option<&mut SpareRound>) {
         let Some(peer) = self.parts.peers.get(node) else {
-            answers.tell((node, Err(CallError::NotAsked)));
+            call.answers.tell((node, Err(CallError::NotAsked)));
             return;
         };
         let spawn = self.parts.replica.spawn();
-        if BatchedCall::may_be(&request) {
-            let parcel = BatchedCall { request, fallback, deadline, answers };
-            self.couriers.carry(&**spawn, (node, peer), parcel);
-            return;
+        if let Some(permit) = round.and_then(|round| self.spares.appoint(round, node)) {
+            spawn.task(Box::pin(async move {
+                call.go_to_spare(&*peer, node).await;
+                drop(permit);
+            }));
+        } else if PeerCall::may_be_batched(&call.request) {
+            self.couriers.carry(&**spawn, (node, peer), call);
+        } else {
+            spawn.task(Box::pin(async move { call.go(&*peer, node).await }));
         }
-        spawn.task(Box::pin(async move {
-            let mut reply = peer.call(request, deadline.left()).await;
-            if let (Ok(first), Some(fallback)) = (&reply, fallback)
-                && needs_payload(&first.answer)
-            {
-                reply = peer.call(fallback, deadline.left()).await;
-            }
-            // A vote counts only from the node that was asked [R1, R18].
-            let reply = match reply {
-                Ok(reply) if reply.voter.node != node => Err(CallError::Lost),
-                other => other,
-            };
-            answers.tell((node, reply.map(|reply| reply.answer)));
-        }));
     }
 
     /// This node's vote on a request.
@@ -346,7 +380,7 @@ impl Coordinator {
         let (mut tally, mut refusal) = (Tally::new(stream.view.clone()), None);
         let request = Arc::new(request);
         let local = self.own_vote(request.clone());
-        self.ask(stream, request, None, local, |node, answer| {
+        self.ask(stream, QuorumRequest::of(request), local, |node, answer| {
             match answer {
                 Ok(Answer::Refused(why)) => {
                     refusal = Some(why);
@@ -414,9 +448,4 @@ impl Coordinator {
         let (tally, _) = self.poll(stream, request, take).await;
         tally.reached().then_some((least, most))
     }
-}
-
-/// Whether a replica lacks what it is to lease [R27].
-pub(in crate::replication) fn needs_payload(answer: &Answer) -> bool {
-    matches!(answer, Answer::Leased(votes) if votes.contains(&LeaseVote::NeedsPayload))
 }

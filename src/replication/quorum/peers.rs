@@ -5,6 +5,7 @@ use crate::base::ids::NodeId;
 use crate::protocol::op::{Reply, Request};
 use crate::rpc::{CallRefusal as RpcRefusal, Callers, CallingNode, Class, RpcError};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,6 +15,8 @@ use std::time::Duration;
 pub const REPLICA_CALL: u16 = 1;
 /// The RPC kind of repair requests.
 pub const REPAIR_CALL: u16 = 2;
+/// The RPC kind of requests to replicas that may put off their fsync.
+pub const SPARE_CALL: u16 = 5;
 
 /// Why a replica gave no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +48,20 @@ pub trait Peer: Send + Sync {
         request: Arc<Request>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, CallError>>;
+
+    /// Like [`Self::call`], but the replica may put off its fsync, and its answer with it.
+    fn call_as_spare(
+        &self,
+        request: Arc<Request>,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<Reply, CallError>> {
+        self.call(request, deadline)
+    }
+
+    /// Has the replica sync all that it has put off, within a deadline.
+    fn hurry(&self, _deadline: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
 
     /// Whether it seems alive. The choice of the dispatcher depends on it, safety never does.
     fn is_up(&self) -> bool {
@@ -125,6 +142,22 @@ impl RemotePeer {
     pub fn over(caller: Arc<dyn CallingNode>) -> Self {
         Self { caller }
     }
+
+    fn vote(
+        &self,
+        kind: u16,
+        request: Arc<Request>,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<Reply, CallError>> {
+        let caller = self.caller.clone();
+        Box::pin(async move {
+            let body = encode(&*request, request.weight());
+            match caller.call(Class::Data, kind, body.into(), deadline).await {
+                Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
+                Err(error) => Err(CallError::of(error)),
+            }
+        })
+    }
 }
 
 impl Peer for RemotePeer {
@@ -133,14 +166,20 @@ impl Peer for RemotePeer {
         request: Arc<Request>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, CallError>> {
-        let caller = self.caller.clone();
-        Box::pin(async move {
-            let body = encode(&*request, request.weight());
-            match caller.call(Class::Data, REPLICA_CALL, body.into(), deadline).await {
-                Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
-                Err(error) => Err(CallError::of(error)),
-            }
-        })
+        self.vote(REPLICA_CALL, request, deadline)
+    }
+
+    fn call_as_spare(
+        &self,
+        request: Arc<Request>,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<Reply, CallError>> {
+        self.vote(SPARE_CALL, request, deadline)
+    }
+
+    fn hurry(&self, deadline: Duration) -> BoxFuture<'static, ()> {
+        // A bundle is answered when all commits before it are durable, even an empty one.
+        Box::pin(self.call(Arc::new(Request::Bundle(Vec::new())), deadline).map(drop))
     }
 
     fn ask(

@@ -11,7 +11,7 @@ use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::message::envelope::Envelope;
 use crate::protocol::op::{Answer, OpHeader, ReplicaRefusal, Reply, StoreOp, StoreVote};
-use crate::store::{Admission, Ticket, WriteClass};
+use crate::store::{Admission, Flush, Ticket, WriteClass};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -89,6 +89,7 @@ impl Replica {
     pub(in crate::replication) async fn store_op(
         &self,
         op: &StoreOp,
+        flush: Flush,
     ) -> Result<(Ticket, Answer), ReplicaRefusal> {
         self.check_view(&op.header)?;
         self.check_minters(op)?;
@@ -105,7 +106,7 @@ impl Replica {
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaRefusal::Sealed)?;
         self.compare_known(&cell, op).await?;
         let bytes = op.envelopes.iter().map(|e| e.sealed.len() + ROW_BYTES).sum();
-        let admission = self.admit(WriteClass::Growth, bytes)?;
+        let admission = self.admit(WriteClass::Growth, bytes)?.with(flush);
         let (keep, now_ms) = (self.budget.has_room(), self.parts.service.now_ms());
         let (votes, ticket, next) = cell.decide(|stream| {
             let (votes, changes) = stream.store(op, bounds, now_ms, keep)?;

@@ -1,0 +1,92 @@
+//! How a replica votes on leases: on its own as the dispatcher, and on those of others.
+
+use super::rows::ROW_BYTES;
+use super::stream_cell::StreamCell;
+use super::{Replica, StoreFailed};
+use crate::base::ids::SubscriptionId;
+use crate::message::envelope::Envelope;
+use crate::protocol::op::{Answer, LeaseOp, LeaseVote, ReplicaRefusal, Reply};
+use crate::protocol::stream::Stream;
+use crate::store::{Flush, Ticket, WriteClass};
+use std::sync::Arc;
+
+impl Replica {
+    pub(super) async fn lease_op(
+        &self,
+        op: &LeaseOp,
+        flush: Flush,
+    ) -> Result<(Ticket, Answer), ReplicaRefusal> {
+        let cell = self.cell(op.header.stream).await?;
+        let mut op = op.clone();
+        if !op.purpose.needs_expiry() {
+            let (ticket, votes) = self.lease_with(&cell, &mut op, flush)?;
+            return Ok((ticket, Answer::Leased(votes)));
+        }
+        let over = self.are_over(&cell, &op).await?;
+        let mut is_over = over.iter().copied();
+        op.dots.retain(|_| is_over.next().unwrap_or(false));
+        let (ticket, granted) = self.lease_with(&cell, &mut op, flush)?;
+        let mut granted = granted.into_iter();
+        let vote = |is_over| match is_over {
+            true => granted.next().unwrap_or(LeaseVote::NotFit { due_in_ms: 0 }),
+            false => LeaseVote::NotFit { due_in_ms: 0 },
+        };
+        Ok((ticket, Answer::Leased(over.into_iter().map(vote).collect())))
+    }
+
+    /// A counter above every one that was granted, also by replicas that were given up [R24].
+    pub(in crate::replication) fn next_counter(
+        &self,
+        stream: &Stream,
+        reader: SubscriptionId,
+    ) -> u64 {
+        stream.next_counter(reader).max(self.parts.layouts.now().seats.first_counter())
+    }
+
+    /// Votes on a lease of a loaded stream. A counter of 0 is replaced by the next one, in the
+    /// same decision: no other lease comes between [R24].
+    ///
+    /// # Errors
+    /// [`ReplicaRefusal`], and nothing was granted.
+    pub fn lease(
+        &self,
+        cell: &Arc<StreamCell>,
+        op: &mut LeaseOp,
+    ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaRefusal> {
+        self.lease_with(cell, op, Flush::Now)
+    }
+
+    fn lease_with(
+        &self,
+        cell: &Arc<StreamCell>,
+        op: &mut LeaseOp,
+        flush: Flush,
+    ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaRefusal> {
+        let _pass = self.parts.layouts.pass();
+        self.check_view(&op.header)?;
+        let payload = |e: &Arc<Envelope>| e.sealed.len();
+        let bytes =
+            op.dots.iter().map(|d| ROW_BYTES + d.envelope.as_ref().map_or(0, payload)).sum();
+        let admission = self.admit(WriteClass::Reserve, bytes)?.with(flush);
+        let wall_ms = self.parts.hlc.wall_ms();
+        self.decide(cell, op.reader, |stream, now_ms| {
+            if op.counter == 0 {
+                op.counter = stream.draw_counter(op.reader, self.next_counter(stream, op.reader));
+            }
+            let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
+            Ok((self.submit(admission, cell.generation, stream, changes), votes))
+        })
+    }
+
+    /// Waits until a ticket of [`Replica::lease`] is durable, and answers with its votes.
+    ///
+    /// # Errors
+    /// [`StoreFailed`].
+    pub async fn leased(
+        &self,
+        ticket: Ticket,
+        votes: Vec<LeaseVote>,
+    ) -> Result<Reply, StoreFailed> {
+        self.reply(ticket, Answer::Leased(votes)).await
+    }
+}

@@ -1,0 +1,124 @@
+//! The writer's queue. A command can be queued without waking the writer, and then shares the fsync of a later one.
+
+use super::StoreClosed;
+use super::writer::WriterCommand;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// When a submission is written and synced. Its order, and the meaning of its ticket, do not depend on this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flush {
+    /// As soon as the disk is free.
+    Now,
+    /// With the next commit, which [`super::Store::durable`] brings about after this time at the latest.
+    Within(Duration),
+}
+
+/// Resolves with the commit's number once the submission is durable.
+#[must_use]
+#[derive(Debug)]
+pub struct Ticket(pub(super) oneshot::Receiver<u64>);
+
+impl Future for Ticket {
+    type Output = Result<u64, StoreClosed>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(context).map(|number| number.map_err(|_| StoreClosed))
+    }
+}
+
+/// The sending end. When the last clone is dropped, the writer commits the rest and ends.
+#[derive(Clone)]
+pub(super) struct QueueSender {
+    commands: mpsc::UnboundedSender<WriterCommand>,
+    bell: mpsc::Sender<()>,
+}
+
+/// The writer's end.
+pub(super) struct QueueReceiver {
+    commands: mpsc::UnboundedReceiver<WriterCommand>,
+    bell: mpsc::Receiver<()>,
+    /// The next command, if [`Self::wait`] had to take it out.
+    first: Option<WriterCommand>,
+}
+
+pub(super) fn queue() -> (QueueSender, QueueReceiver) {
+    let ((sender, commands), (ringer, bell)) = (mpsc::unbounded_channel(), mpsc::channel(1));
+    (QueueSender { commands: sender, bell: ringer }, QueueReceiver { commands, bell, first: None })
+}
+
+impl QueueSender {
+    pub(super) fn send(&self, command: WriterCommand, flush: Flush) -> Result<(), StoreClosed> {
+        self.commands.send(command).map_err(|_| StoreClosed)?;
+        if flush == Flush::Now {
+            self.wake();
+        }
+        Ok(())
+    }
+
+    fn wake(&self) {
+        // An error means that the bell has rung already, or that the closing writer takes all commands anyway.
+        let _ = self.bell.try_send(());
+    }
+
+    /// Awaits a commit, and wakes the writer for it when the time is over or the caller leaves.
+    pub(super) async fn wake_within<F: Future + Unpin>(
+        &self,
+        time: Duration,
+        mut commit: F,
+    ) -> F::Output {
+        let mut guard = WakeOnDrop(Some(self));
+        if let Ok(outcome) = tokio::time::timeout(time, &mut commit).await {
+            guard.0 = None;
+            return outcome;
+        }
+        drop(guard);
+        commit.await
+    }
+}
+
+struct WakeOnDrop<'a>(Option<&'a QueueSender>);
+
+impl Drop for WakeOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(queue) = self.0 {
+            queue.wake();
+        }
+    }
+}
+
+impl QueueReceiver {
+    /// Waits until the writer is woken; it then has to [take](Self::take) all commands before it waits again.
+    /// `None`: the queue is closed and empty.
+    pub(super) async fn wait(&mut self) -> Option<()> {
+        if self.bell.recv().await.is_none() {
+            // This also waits for a command that is being sent at this moment.
+            self.first = Some(self.commands.recv().await?);
+        }
+        Some(())
+    }
+
+    /// The next command.
+    pub(super) fn take(&mut self) -> Option<WriterCommand> {
+        self.first.take().or_else(|| self.commands.try_recv().ok())
+    }
+
+    /// Whether no command waits for which the writer was woken.
+    pub(super) fn is_idle(&self) -> bool {
+        self.bell.is_empty() || self.commands.is_empty()
+    }
+
+    /// Refuses further commands. Those sent before still come.
+    pub(super) fn close(&mut self) {
+        self.commands.close();
+        self.bell.close();
+    }
+
+    /// Drops all commands, also the ones being sent at this moment: no ticket waits for ever.
+    pub(super) async fn discard(&mut self) {
+        self.close();
+        while self.commands.recv().await.is_some() {}
+    }
+}
