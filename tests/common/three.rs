@@ -1111,13 +1111,18 @@ impl Three {
     }
 
     async fn store_of_at(&self, node: usize, of: OpHeader, dot: Dot) -> Answer {
-        let replica = &self.0.members[node].replica;
-        let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
-        let header = Header::plain((hlc, dot), UserId([1; 16]), [0; 32]);
-        let envelope =
-            Arc::new(Envelope { header, nonce: [0; 12], sealed: vec![1].into(), original: None });
-        let op = StoreOp { header: of, envelopes: vec![envelope], closed: DotSet::new() };
-        replica.handle(&Request::Store(op)).await.unwrap().answer
+        self.0.members[node].replica.handle(&store_request(of, dot)).await.unwrap().answer
+    }
+
+    /// Has node 0 ask another node, as a spare, to store a message. Returns the answer, and how many messages
+    /// that node has on its disk when the answer comes.
+    pub async fn store_at_spare(&self, node: usize, dot: Dot) -> (Answer, usize) {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let peer = self.0.members[0].links[node].peer.lock().unwrap().clone().unwrap();
+        let request = Arc::new(store_request(stream.header(), dot));
+        let reply = peer.call_as_spare(request, Duration::from_secs(10)).await.unwrap();
+        let stored = replica.store().keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 10);
+        (reply.answer, stored.unwrap().len())
     }
 
     /// Seals the stream for sends through a node, and counts its messages.
@@ -1147,4 +1152,13 @@ impl Three {
             other => panic!("{other:?}"),
         }
     }
+}
+
+/// A request to store one message, whose payload does not open.
+fn store_request(of: OpHeader, dot: Dot) -> Request {
+    let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
+    let header = Header::plain((hlc, dot), UserId([1; 16]), [0; 32]);
+    let envelope =
+        Arc::new(Envelope { header, nonce: [0; 12], sealed: vec![1].into(), original: None });
+    Request::Store(StoreOp { header: of, envelopes: vec![envelope], closed: DotSet::new() })
 }

@@ -21,9 +21,9 @@ mod topics;
 use super::common::eventually::eventually;
 use super::common::three::{Three, content};
 use std::time::Duration;
-use tertulia::base::ids::{Generation, UserId};
+use tertulia::base::ids::{Boot, Generation, NodeId, UserId};
 use tertulia::crdt::dot::{Dot, SendKey};
-use tertulia::protocol::op::{LeaseVote, SettleAction};
+use tertulia::protocol::op::{Answer, LeaseVote, SettleAction, StoreVote};
 use tertulia::protocol::stream::{MessageId, Place};
 use tertulia::replication::operations::receive::ReceiveError;
 use tertulia::replication::operations::send::Outgoing;
@@ -39,6 +39,14 @@ async fn g1_all_three_alive_a_send_is_on_a_majority_and_with_all_on_three() {
     assert!(matches!(&stored, Stored::Done { copies, .. } if *copies >= 2), "{stored:?}");
     let stored = three.send("two", true).await;
     assert!(matches!(&stored, Stored::Done { copies: 3, .. }), "{stored:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r6_a_spare_replica_answers_only_after_its_fsync() {
+    let three = Three::start().await;
+    let dot = Dot::Minted { node: NodeId(2), boot: Boot(1), seq: 1 };
+    let (answer, on_disk) = three.store_at_spare(2, dot).await;
+    assert_eq!((answer, on_disk), (Answer::Stored(vec![StoreVote::Stored]), 1));
 }
 
 /// The second copy is confirmed after the five seconds that `durability=all` waits for the third.

@@ -232,7 +232,8 @@ fn counted(metrics: &PrometheusHandle, name: &str) -> f64 {
     lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
 }
 
-/// Calls, bytes and fsyncs of one operation, which is done `times` times in a row.
+/// Calls, bytes and fsyncs of one operation, which is done `times` times in a row. Calls that hurry a spare replica
+/// are left out: their number depends on how busy the machine is.
 async fn cost(
     (cluster, metrics): (&Cluster, &PrometheusHandle),
     what: &str,
@@ -242,7 +243,8 @@ async fn cost(
     let now = || {
         let syncs = cluster.disks.iter().map(FaultDisk::syncs).sum::<u64>() as f64;
         let (calls, bytes) = ("tertulia_peer_calls_total", "tertulia_peer_bytes_total");
-        [counted(metrics, calls), counted(metrics, bytes), syncs]
+        let hurried = counted(metrics, "tertulia_spares_hurried_total");
+        [counted(metrics, calls) - hurried, counted(metrics, bytes), syncs]
     };
     let before = now();
     for _ in 0..times {
@@ -282,6 +284,8 @@ async fn a_send_a_lease_and_an_ack_cost_a_call_a_replica_and_an_fsync_a_disk() {
     // One more call where another node dispatches.
     assert!((1.0..=3.2).contains(&calls) && (1.0..=3.3).contains(&syncs));
     assert_eq!(leases.len(), TIMES as usize);
+    // A call counts when it is answered: the spare replica must not answer for leases during the acknowledgements.
+    cluster.send(0, "synced by all", true).await;
     let mut leases = leases.into_iter();
     let [calls, _, syncs] = cost(seen, "ack of 1 message", TIMES, async || {
         let lease = leases.next().unwrap();

@@ -104,7 +104,7 @@ pub struct BacklogPage {
 }
 
 /// All rows of one caller. A page of the console asks for several orders at once, and with 10,000 queues making the
-/// rows takes ten times as long as sorting them. They are kept until the next round of counts.
+/// rows takes much longer than sorting them. They are kept until the next round of counts.
 pub(super) struct BacklogTable {
     /// The user, the scopes of its key, the kind of rows, and the digest of all records.
     of: (UserId, Option<BTreeSet<Right>>, Option<BacklogKind>, u64),
