@@ -3,6 +3,8 @@
 
     tests/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
         The loads below, by `tertulia bench`. The binaries take turns; prints medians, and ratios to the first binary.
+    tests/costs.py train BINARY
+        The same loads without measuring, for docker/profile-guided.sh.
     tests/costs.py chart BINARY FILE.svg
         CPU per message with few and many queues, and with a short and a long backlog.
     tests/costs.py soak BINARY [--minutes N] [--backlog N]
@@ -27,6 +29,9 @@ LOADS = {
     "one-in-flight": "--no-consume --in-flight 1",
     "100-per-second": "--rate 100 --consumers 1",
 }
+
+# The steps of a soak that run without a rate. The very first does not count: it is faster than any later one.
+CAPACITY_STEPS = {0, 1, 10, 20, 30, 42}
 
 
 class Cluster:
@@ -129,6 +134,12 @@ def table(options):
                   flush=True)
 
 
+def train(options):
+    for flags in LOADS.values():
+        with Cluster(options.binary) as cluster:
+            print(f"{flags}: {cluster.bench(flags, 10)['sent']} messages", flush=True)
+
+
 def round_trips(cluster, queues, count=8_000):
     """Microseconds of CPU for a message that is sent, received and acknowledged by itself, in these queues in turn."""
     def trip(must, target):
@@ -190,17 +201,19 @@ def soak(options):
 
         def waiting():
             return cluster.nodes[0].must(200, "GET", "/v1/queues/backlog")["stats"]["ready"]
-        rate = None
+        rate = 0
         for n in range(60):
             work = beside.submit(fill if n < 20 else drain if waiting() else lambda: None)
-            # The first step finds the capacity that is left beside the backlog's load.
-            report = cluster.bench(LOADS["end-to-end"] + f" --rate {rate or 0}", step)
-            rate = rate or int(0.8 * report["sends_per_second"])
+            # The backlog's load takes a share of the machine that changes, so the capacity beside it is found anew.
+            asked = 0 if n in CAPACITY_STEPS else rate
+            report = cluster.bench(LOADS["end-to-end"] + f" --rate {asked}", step)
+            rate = asked or int(0.8 * report["sends_per_second"])
             work.result()
             disk = max(sum(it.stat().st_blocks for it in Path(node.data).rglob("*")) for node in cluster.nodes) >> 11
             print(f"{n + 1:2}: {waiting():9,} waiting, {max(cluster.fields('status', 'VmRSS')) >> 10:4} MiB of memory, "
-                  f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s, p50 {report['send_p50_ms']:6.1f} ms, "
-                  f"p99 {report['send_p99_ms']:6.1f} ms, {report['errors_total']} errors, {report['lost']} lost", flush=True)
+                  f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s of {asked or 'most':>5}, "
+                  f"p50 {report['send_p50_ms']:6.1f} ms, p99 {report['send_p99_ms']:6.1f} ms, "
+                  f"{report['errors_total']} errors, {report['lost']} lost", flush=True)
 
 
 def main():
@@ -209,6 +222,7 @@ def main():
     for run, arguments in {
         table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5},
                 "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
+        train: {"binary": {}},
         chart: {"binary": {}, "file": {"type": Path}},
         soak: {"binary": {}, "--minutes": {"type": int, "default": 60}, "--backlog": {"type": int, "default": 5_000_000}},
     }.items():
