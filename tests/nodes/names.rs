@@ -16,7 +16,7 @@ use tertulia::base::ids::SessionId;
 use tertulia::base::limits::OPERATION_TIME;
 use tertulia::base::names::UserName;
 use tertulia::broker::access::rights::right_name;
-use tertulia::broker::cluster::{ClusterState, NodeLiveness, NodeRole};
+use tertulia::broker::cluster::{NodeLiveness, NodeRole};
 use tertulia::broker::messages::stats::{CopyState, QueueStats};
 use tertulia::broker::{
     Action, Broker, Caller, Deleted, Durability, Messages, Outcome, OutgoingMessage, Owned,
@@ -747,17 +747,21 @@ async fn g19_every_node_reports_the_counts_of_the_majority_and_absent_members() 
     let taken = cluster.broker(1).messages.receive(&alice, source, request, || {}).await.unwrap();
     assert_eq!(taken.len(), 1);
 
-    let gone = |state: &ClusterState| {
-        state.members.iter().any(|it| it.liveness == NodeLiveness::Dead && it.lacking.streams > 0)
-    };
-    cluster.eventually(0, async |broker| gone(&broker.cluster.state().await)).await;
     // The worker that repairs with the lost member is reported as failing.
     let fails = async |broker: &Broker| {
         let workers = broker.cluster.list_workers(&alice).await.unwrap().items;
         workers.iter().any(|(name, it)| name.starts_with("repair with") && it.is_failing)
     };
     cluster.eventually(0, async |broker| fails(broker).await).await;
-    let state = cluster.broker(0).cluster.state().await;
+    // The state that shows the member as dead is kept: gossip may pass on its last heartbeat later, and it is then
+    // suspect again for some seconds.
+    let mut seen = None;
+    let is_gone = async |broker: &Broker| {
+        let members = &seen.insert(broker.cluster.state().await).members;
+        members.iter().any(|it| it.liveness == NodeLiveness::Dead && it.lacking.streams > 0)
+    };
+    cluster.eventually(0, is_gone).await;
+    let state = seen.unwrap();
     assert_eq!((state.members.len(), state.layout_version), (3, 1));
     let third = state.members.iter().find(|it| it.liveness == NodeLiveness::Dead).unwrap();
     assert_eq!((third.node, third.role, third.streams), (cluster.ids[2], NodeRole::Member, 1));
