@@ -1,6 +1,7 @@
 //! The calling end.
 
-use super::{CallingNode, Class, Frame, RpcError, codec, write_frames};
+use super::frame::FrameCodec;
+use super::{CallingNode, Class, Frame, RpcError, write_frames};
 use crate::base::limits;
 use crate::base::seams::{ByteStream, Spawn};
 use bytes::Bytes;
@@ -13,13 +14,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-use tokio_util::codec::{Framed, LengthDelimitedCodec};
+use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
 
 /// Frames waiting to be written.
 const OUTBOX: usize = 256;
 
-type Frames = Framed<Box<dyn ByteStream>, LengthDelimitedCodec>;
+type Frames = Framed<Box<dyn ByteStream>, FrameCodec>;
 type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 
 /// What a connection is waiting for.
@@ -51,7 +52,7 @@ pub struct PeerClient {
     class: Class,
     /// Bounds the repair calls under way; further ones wait for their turn.
     turns: Semaphore,
-    outbox: mpsc::Sender<Bytes>,
+    outbox: mpsc::Sender<Frame>,
     pending: PendingCalls,
     next: AtomicU64,
     /// The far end's last beat.
@@ -70,7 +71,7 @@ impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         let waited = |w: &mut Option<OpenCalls>| w.as_mut()?.calls.remove(&self.id);
         if self.client.pending.with(waited).is_some() {
-            let _ = self.client.outbox.try_send(Frame::Cancel { id: self.id }.encode());
+            let _ = self.client.outbox.try_send(Frame::Cancel { id: self.id });
         }
     }
 }
@@ -92,8 +93,8 @@ impl PeerClient {
     /// A client on a connected stream, for calls of one class.
     #[must_use]
     pub fn new(stream: Box<dyn ByteStream>, class: Class, spawn: &dyn Spawn) -> Self {
-        let (sink, frames) = Framed::new(stream, codec()).split();
-        let (outbox, inbox) = mpsc::channel::<Bytes>(OUTBOX);
+        let (sink, frames) = Framed::new(stream, FrameCodec::new()).split();
+        let (outbox, inbox) = mpsc::channel::<Frame>(OUTBOX);
         let pending = PendingCalls(Arc::new(Mutex::new(Some(OpenCalls::default()))));
         let gone = CancellationToken::new();
         let ends = || ConnectionGuard { pending: pending.clone(), gone: gone.clone() };
@@ -156,7 +157,7 @@ impl PeerClient {
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         // Read before the call waits for the outbox, so that its age is never underrated [R54].
         let heard_ms = self.heard_ms.load(Ordering::Relaxed);
-        let frame = Frame::Call { id, kind, deadline_ms, heard_ms, body }.encode();
+        let frame = Frame::Call { id, kind, deadline_ms, heard_ms, body };
         // A call that found no place in the outbox has certainly not left.
         match tokio::time::timeout_at(ends, self.outbox.reserve()).await {
             Ok(Ok(place)) => place.send(frame),
@@ -207,8 +208,8 @@ impl CallingNode for PeerClient {
 }
 
 async fn write(
-    sink: SplitSink<Frames, Bytes>,
-    inbox: mpsc::Receiver<Bytes>,
+    sink: SplitSink<Frames, Frame>,
+    inbox: mpsc::Receiver<Frame>,
     ends: ConnectionGuard,
 ) {
     tokio::select! {
@@ -221,7 +222,7 @@ async fn write(
 struct Beats {
     heard_ms: Arc<AtomicU64>,
     /// Weak: the reading task alone does not keep the connection.
-    outbox: mpsc::WeakSender<Bytes>,
+    outbox: mpsc::WeakSender<Frame>,
 }
 
 impl Beats {
@@ -229,7 +230,7 @@ impl Beats {
         self.heard_ms.fetch_max(at_ms, Ordering::Relaxed);
         if let Some(outbox) = self.outbox.upgrade() {
             // With a full outbox other frames show that this end is alive.
-            let _ = outbox.try_send(Frame::Beat { at_ms }.encode());
+            let _ = outbox.try_send(Frame::Beat { at_ms });
         }
     }
 }
@@ -237,10 +238,10 @@ impl Beats {
 async fn read(mut frames: SplitStream<Frames>, beats: Beats, ends: ConnectionGuard) {
     let reading = async {
         let quiet = limits::PEER_QUIET_TIME;
-        while let Ok(Some(Ok(bytes))) = tokio::time::timeout(quiet, frames.next()).await {
-            let answer = match Frame::decode(&bytes.freeze()) {
-                Some(Frame::Answer { id, body }) => Some((id, body)),
-                Some(Frame::Beat { at_ms }) => {
+        while let Ok(Some(Ok(frame))) = tokio::time::timeout(quiet, frames.next()).await {
+            let answer = match frame {
+                Frame::Answer { id, body } => Some((id, body)),
+                Frame::Beat { at_ms } => {
                     beats.hear(at_ms);
                     None
                 }

@@ -48,7 +48,6 @@ use futures_util::{Sink, SinkExt as _};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_util::codec::LengthDelimitedCodec;
 
 /// What calls are for: each class has a connection and a bound of its own, so that none starves
 /// another. Only appended to.
@@ -118,12 +117,8 @@ pub enum RpcError {
     Refused(#[from] CallRefusal),
 }
 
-fn codec() -> LengthDelimitedCodec {
-    LengthDelimitedCodec::builder().max_frame_length(limits::FRAME_BYTES_MAX).new_codec()
-}
-
 /// Writes frames until all senders are gone or the connection breaks; one flush for all that is ready.
-async fn write_frames(mut sink: impl Sink<Bytes> + Unpin, mut frames: mpsc::Receiver<Bytes>) {
+async fn write_frames(mut sink: impl Sink<Frame> + Unpin, mut frames: mpsc::Receiver<Frame>) {
     let mut is_crowded = false;
     while let Some(frame) = frames.recv().await {
         if is_crowded {

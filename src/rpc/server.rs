@@ -1,6 +1,7 @@
 //! The answering end.
 
-use super::{CallRefusal, Class, Frame, codec, write_frames};
+use super::frame::FrameCodec;
+use super::{CallRefusal, Class, Frame, write_frames};
 use crate::base::limits;
 use crate::base::seams::{ByteStream, Spawn};
 use bytes::Bytes;
@@ -28,8 +29,8 @@ pub async fn serve(
     handlers: Arc<BTreeMap<u16, Handler>>,
     spawn: Arc<dyn Spawn>,
 ) {
-    let (sink, mut frames) = Framed::new(stream, codec()).split();
-    let (outbox, inbox) = mpsc::channel::<Bytes>(class.calls_max());
+    let (sink, mut frames) = Framed::new(stream, FrameCodec::new()).split();
+    let (outbox, inbox) = mpsc::channel::<Frame>(class.calls_max());
     let jobs = Jobs::default();
     let cut = jobs.cut.clone();
     let writing = cut.run_until_cancelled_owned(write_frames(sink, inbox));
@@ -39,24 +40,24 @@ pub async fn serve(
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut quiet_at = began + limits::PEER_QUIET_TIME;
     loop {
-        let bytes = tokio::select! {
+        let frame = tokio::select! {
             biased;
             _ = beats.tick() => {
                 // If the outbox is full the beat is left out: calls then only seem older than they are.
-                let _ = outbox.try_send(Frame::Beat { at_ms: millis(began.elapsed()) }.encode());
+                let _ = outbox.try_send(Frame::Beat { at_ms: millis(began.elapsed()) });
                 continue;
             }
             read = tokio::time::timeout_at(quiet_at, frames.next()) => match read {
-                Ok(Some(Ok(bytes))) => bytes,
-                // Gone, or silent for so long that what it sent may be of any age [R54].
+                Ok(Some(Ok(frame))) => frame,
+                // Gone, garbled, or silent for so long that what it sent may be of any age [R54].
                 _ => break,
             },
         };
         quiet_at = Instant::now() + limits::PEER_QUIET_TIME;
-        match Frame::decode(&bytes.freeze()) {
+        match frame {
             // Calls that share an id would slip past the bound.
-            Some(Frame::Call { id, .. }) if jobs.is_running(id) => break,
-            Some(Frame::Call { id, kind, deadline_ms, heard_ms, body }) => {
+            Frame::Call { id, .. } if jobs.is_running(id) => break,
+            Frame::Call { id, kind, deadline_ms, heard_ms, body } => {
                 let left = left_of(began.elapsed(), heard_ms, deadline_ms);
                 let work = match (handlers.get(&kind), left) {
                     (None, _) => Err(CallRefusal::UnknownKind),
@@ -69,8 +70,7 @@ pub async fn serve(
                 };
                 match work {
                     Err(refusal) => {
-                        let _ =
-                            outbox.send(Frame::Answer { id, body: Err(refusal) }.encode()).await;
+                        let _ = outbox.send(Frame::Answer { id, body: Err(refusal) }).await;
                     }
                     Ok((work, left)) => {
                         let job = jobs.job(id, outbox.clone());
@@ -78,7 +78,7 @@ pub async fn serve(
                     }
                 }
             }
-            Some(Frame::Cancel { id }) => {
+            Frame::Cancel { id } => {
                 // Its place is free: the next call may be right behind.
                 let mut running = jobs.running.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(cancel) = running.remove(&id) {
@@ -86,9 +86,9 @@ pub async fn serve(
                 }
             }
             // This end's own beat, sent back: the far end is alive.
-            Some(Frame::Beat { .. }) => {}
+            Frame::Beat { .. } => {}
             // A far end that sends anything else does not speak this protocol.
-            Some(Frame::Answer { .. }) | None => break,
+            Frame::Answer { .. } => break,
         }
     }
 }
@@ -114,7 +114,7 @@ struct Jobs {
 
 impl Jobs {
     /// Registers a call before it first runs, or a burst of calls would slip past the bound.
-    fn job(&self, id: u64, outbox: mpsc::Sender<Bytes>) -> Job {
+    fn job(&self, id: u64, outbox: mpsc::Sender<Frame>) -> Job {
         let (running, cancel) = (self.running.clone(), self.cut.child_token());
         running.lock().unwrap_or_else(PoisonError::into_inner).insert(id, cancel.clone());
         Job { id, running, cancel, outbox }
@@ -139,7 +139,7 @@ struct Job {
     id: u64,
     running: RunningCalls,
     cancel: CancellationToken,
-    outbox: mpsc::Sender<Bytes>,
+    outbox: mpsc::Sender<Frame>,
 }
 
 impl Job {
@@ -150,7 +150,7 @@ impl Job {
         };
         self.running.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
         let body = answer.ok_or(CallRefusal::Failed);
-        let _ = self.outbox.send(Frame::Answer { id: self.id, body }.encode()).await;
+        let _ = self.outbox.send(Frame::Answer { id: self.id, body }).await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Frames between nodes, and the end that answers them.
 
 use super::within;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,9 +18,10 @@ pub fn laws(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let frame = within(4 * input.len() + 1_024, || Frame::decode(&bytes));
     if let Some(frame) = frame {
-        let bytes = frame.encode();
+        let mut bytes = BytesMut::new();
+        frame.encode(&mut bytes);
         assert!(bytes.len() <= input.len());
-        assert_eq!(Frame::decode(&bytes), Some(frame));
+        assert_eq!(Frame::decode(&bytes.freeze()), Some(frame));
     }
     connection(input);
 }
