@@ -102,7 +102,10 @@ impl Checkpointer {
             let own = changed.map(|segment| segment_row(*segment, self.live.get(segment).copied()));
             mirror::put_rows(transaction, &own.chain([position_row(&self.position)]).collect())
         })?;
-        if !used.is_subset(&self.used()) {
+        let freed = &used - &self.used();
+        if !freed.is_empty() {
+            freed.into_iter().for_each(|segment| journal.discard(segment));
+            // For the end of the file, and for blocks that lie across two pieces.
             self.trim(journal)?;
         }
         metrics::gauge!("tertulia_journal_segments").set(self.used().len() as f64);

@@ -19,6 +19,8 @@ const SHORT_BYTES_MAX: usize = 16 << 10;
 /// Under load short records come between long ones, and zeros would only double the bytes written.
 const SHORT_RUN: u32 = 16;
 const FILL_BYTES: u64 = 256 << 10;
+/// Bytes that one system call gives back to the disk. Commits wait for that call: 10 ms or more for a whole segment.
+const DISCARD_BYTES_MAX: u64 = 1 << 20;
 
 /// A segment's place in the file, from 0.
 pub(super) type SegmentNumber = u32;
@@ -136,6 +138,14 @@ impl Journal {
             }
         }
         Ok(lacking)
+    }
+
+    /// Gives the disk a free segment back in pieces, between which commits can go on.
+    pub(super) fn discard(&self, segment: SegmentNumber) {
+        for at in (0..self.segment_bytes).step_by(DISCARD_BYTES_MAX as usize) {
+            let bytes = DISCARD_BYTES_MAX.min(self.segment_bytes - at);
+            self.file.discard(self.start_of(segment) + at, bytes);
+        }
     }
 
     /// Gives the disk all segments back that are not among the `used` ones, which come in order. Where the file

@@ -46,6 +46,7 @@ use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
@@ -385,9 +386,16 @@ impl Store {
     /// written to the journal, and no payload is read. For rows that nobody needs any more: after a crash any of them
     /// may be left. Rows of recent commits and damaged rows stay, for [`RowOp::Delete`].
     ///
+    /// Two steps are `pause` apart, unless the disk is nearly full.
+    ///
     /// # Errors
     /// [`StoreClosed`].
-    pub async fn sweep(&self, table: Table, prefix: &[u8]) -> Result<(), StoreClosed> {
+    pub async fn sweep(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        pause: Duration,
+    ) -> Result<(), StoreClosed> {
         assert_ne!(table, Table::Node, "the node's own rows have a mirror");
         let mut from = Some(prefix.to_vec());
         while let Some(key) = from {
@@ -395,6 +403,9 @@ impl Store {
             let step = SweepStep { table, prefix: prefix.to_vec(), from: key, done };
             self.queue.send(WriterCommand::Sweep(step), Flush::Now)?;
             from = rest.await.map_err(|_| StoreClosed)?;
+            if from.is_some() && !self.shared.space.is_tight() {
+                tokio::time::sleep(pause).await;
+            }
         }
         Ok(())
     }

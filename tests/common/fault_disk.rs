@@ -95,6 +95,8 @@ struct State {
     operations_left: Option<u64>,
     operations: u64,
     syncs: u64,
+    /// For the tables and the journal.
+    largest_release_bytes: [u64; 2],
 }
 
 impl FaultDisk {
@@ -257,6 +259,11 @@ impl FaultDisk {
         self.lock().files[1].taken_bytes()
     }
 
+    /// The most bytes of the journal that one call has given back to the disk.
+    pub fn largest_release_bytes(&self) -> u64 {
+        self.lock().largest_release_bytes[1]
+    }
+
     /// The image as a reader sees it.
     pub fn image(&self) -> Vec<u8> {
         image_of(self.lock().files.each_ref().map(|file| &file.now[..]))
@@ -294,6 +301,14 @@ impl Pending {
 impl State {
     fn taken_bytes(&self) -> u64 {
         self.ballast_bytes + self.files.iter().map(FileState::taken_bytes).sum::<u64>()
+    }
+
+    /// Runs a change that may give blocks back to the disk.
+    fn release(&mut self, file: usize, change: impl FnOnce(&mut FileState)) {
+        let before = self.files[file].taken_bytes();
+        change(&mut self.files[file]);
+        let released = before.saturating_sub(self.files[file].taken_bytes());
+        self.largest_release_bytes[file] = self.largest_release_bytes[file].max(released);
     }
 
     /// Counts an operation. The power may fail during it: then the write is pending, and fails.
@@ -435,19 +450,20 @@ impl BlockFile for FaultFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.0.lock();
         let off = state.operate()?;
-        state.files[self.1].put(Pending::Len(len));
+        state.release(self.1, |file| file.put(Pending::Len(len)));
         cut(off)
     }
 
     fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
         let mut state = self.0.lock();
         let off = state.operate()?;
-        let file = &mut state.files[self.1];
-        let (first, end) = (offset as usize, file.now.len().min((offset + len) as usize));
-        if first < end {
-            file.put(Pending::Write(offset, vec![0; end - first]));
-            file.taken[first.div_ceil(BLOCK)..end / BLOCK].fill(false);
-        }
+        state.release(self.1, |file| {
+            let (first, end) = (offset as usize, file.now.len().min((offset + len) as usize));
+            if first < end {
+                file.put(Pending::Write(offset, vec![0; end - first]));
+                file.taken[first.div_ceil(BLOCK)..end / BLOCK].fill(false);
+            }
+        });
         cut(off)
     }
 

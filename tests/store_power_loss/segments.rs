@@ -5,6 +5,7 @@ use crate::{
     Model, STAMP, apply, contents, number, open, open_with, put, random_ops, start, submit,
 };
 use std::ops::Bound;
+use std::time::Duration;
 use tertulia::store::{RowOp, Store, Table, WriteClass};
 
 const SEGMENT: u64 = SMALL_STORE.segment_bytes;
@@ -243,6 +244,19 @@ async fn zeros_are_written_ahead_only_for_a_run_of_short_commits() {
     assert!(zeros() > 100_000);
 }
 
+/// The file system lets no commit through while it takes blocks back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn free_segments_go_back_to_the_disk_a_mebibyte_at_a_time() {
+    let disk = FaultDisk::new();
+    let store = start(open_with(&disk, 4 << 20).unwrap(), 0, 0);
+    for first in (0..20_000).step_by(500) {
+        commit(&store, (first..first + 500).map(message)).await;
+    }
+    commit(&store, (0..20_000).map(removal)).await;
+    store.close().await;
+    assert_eq!(disk.largest_release_bytes(), 1 << 20);
+}
+
 /// A store whose tables have so many messages under the prefix 1, and 300 each under 0 and 2 in the same segments.
 async fn with_three_ranges(count: u32) -> FaultDisk {
     let disk = FaultDisk::new();
@@ -269,12 +283,25 @@ async fn a_sweep_removes_its_range_without_a_commit_or_a_read_of_a_payload() {
     let others = outside_the_range(contents(&opened));
     let store = start(opened, 0, 0);
     disk.fail_journal_reads(true);
-    store.sweep(Table::Messages, &[1]).await.unwrap();
+    store.sweep(Table::Messages, &[1], Duration::ZERO).await.unwrap();
     disk.fail_journal_reads(false);
     assert_eq!(store.commit_number(), 0);
     let after = disk.power_loss(0);
     assert!(others.len() == 600 && contents(&open(&after).unwrap()) == others);
     assert!(after.journal_bytes() < before / 2, "free segments go back to the disk");
+}
+
+/// The clock is paused, so only the sweep's own timers move it.
+#[tokio::test(start_paused = true)]
+async fn a_sweep_pauses_between_its_steps_unless_the_disk_is_nearly_full() {
+    const PAUSE: Duration = Duration::from_secs(3);
+    let image = with_three_ranges(40_000).await.image();
+    for (reserve_bytes, pauses) in [(0, 2), (1 << 50, 0)] {
+        let store = start(open(&FaultDisk::with_image(image.clone())).unwrap(), 0, reserve_bytes);
+        let began = tokio::time::Instant::now();
+        store.sweep(Table::Messages, &[1], PAUSE).await.unwrap();
+        assert_eq!(began.elapsed().as_secs(), pauses * PAUSE.as_secs());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -297,7 +324,7 @@ async fn r6_a_power_cut_during_a_sweep_costs_no_other_row() {
                 }
             }
         };
-        let (swept, ()) = tokio::join!(store.sweep(Table::Messages, &[1]), write);
+        let (swept, ()) = tokio::join!(store.sweep(Table::Messages, &[1], Duration::ZERO), write);
         let left = contents(&open(&disk.power_loss(seed)).unwrap());
         assert!(wanted.iter().all(|(key, value)| left.get(key) == Some(value)), "seed {seed}");
         assert!(swept.is_err() || left.keys().all(|(_, key)| key[0] != 1), "seed {seed}");

@@ -15,9 +15,13 @@ use crate::protocol::stream::StreamKind;
 use crate::replication::replica::damaged;
 use crate::replication::replica::scan::{self, Walked};
 use crate::store::{RowOp, WriteClass};
+use std::time::Duration;
 
 /// Bytes that the deletion of a row counts for: about the key of a message.
 const KEY_BYTES: usize = 64;
+/// Between two steps of the sweep of a deleted stream. A step takes some 25 ms of the disk and of a core, on all
+/// replicas at once, and the requests that come meanwhile need time to catch up.
+const SWEEP_PAUSE: Duration = Duration::from_millis(100);
 
 impl Repairer {
     /// Removes this node's rows of streams that it does not replicate under a layout; and of streams that
@@ -113,6 +117,8 @@ impl Repairer {
     async fn remove_rows(&self, stream: Generation, mut goes_on: bool) -> Result<(), &'static str> {
         let replica = &self.replica;
         let (store, mut is_swept) = (replica.store().clone(), false);
+        // A stream that goes on lacks this replica until its old rows are gone.
+        let pause = if goes_on { Duration::ZERO } else { SWEEP_PAUSE };
         loop {
             store.barrier().await.map_err(|_| "the store has failed")?;
             let reader = store.clone();
@@ -129,7 +135,7 @@ impl Repairer {
             self.delete_rows(ops).await?;
             // Only now: the mark is durable. For a few rows a commit is cheaper than a transaction of the tables.
             if is_large && !std::mem::replace(&mut is_swept, true) {
-                scan::sweep(&store, stream).await.map_err(|_| "the store has failed")?;
+                scan::sweep(&store, stream, pause).await.map_err(|_| "the store has failed")?;
             }
         }
     }

@@ -16,6 +16,7 @@ use crate::store::{ReadError, Row, RowOp, Store, StoreClosed, Table};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::ops::Bound;
+use std::time::Duration;
 
 /// Rows read in one go.
 const CHUNK: usize = 1_024;
@@ -350,13 +351,14 @@ const OF_STREAMS: [Table; 8] = [
     Table::Streams,
 ];
 
-/// Removes the bulk of a stream's rows, but not the stream itself; [`deletions`] finds the rest.
+/// Removes the bulk of a stream's rows, but not the stream itself; [`deletions`] finds the rest. For `pause`
+/// see [`Store::sweep`].
 ///
 /// # Errors
 /// [`StoreClosed`].
-pub async fn sweep(store: &Store, stream: Generation) -> Result<(), StoreClosed> {
+pub async fn sweep(store: &Store, stream: Generation, pause: Duration) -> Result<(), StoreClosed> {
     for table in OF_STREAMS.into_iter().filter(|table| *table != Table::Streams) {
-        store.sweep(table, &stream.0).await?;
+        store.sweep(table, &stream.0, pause).await?;
     }
     Ok(())
 }
