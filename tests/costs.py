@@ -5,6 +5,8 @@
         The loads below, by `tertulia bench`. The binaries take turns; prints medians, and ratios to the first binary.
     tests/costs.py train BINARY
         The same loads without measuring, for docker/profile-guided.sh.
+    tests/costs.py latency BINARY [--seconds N] [--backlog N]
+        Send times at 100 messages a second, while another queue's backlog is checkpointed, repaired and deleted.
     tests/costs.py chart BINARY FILE.svg
         CPU per message with few and many queues, and with a short and a long backlog.
     tests/costs.py soak BINARY [--minutes N] [--backlog N]
@@ -140,6 +142,33 @@ def train(options):
             print(f"{flags}: {cluster.bench(flags, 10)['sent']} messages", flush=True)
 
 
+def latency(options):
+    with Cluster(options.binary) as cluster:
+        first, _, third = cluster.nodes
+
+        def probe(label):
+            checkpoints = lambda: third.metrics().get("tertulia_checkpoint_seconds_count", 0)
+            before = checkpoints()
+            report = cluster.bench(LOADS["100-per-second"], options.seconds)
+            p50, p99 = report["send_p50_ms"], report["send_p99_ms"]
+            print(f"{label:<11} p50 {p50:.1f} ms, p99 {p99:.1f} ms ({p99 / p50:.1f} times), longest {report['send_max_ms']:.0f} ms, "
+                  f"{checkpoints() - before:.0f} checkpoints on the third node", flush=True)
+
+        def fill(count):
+            for _ in range(count // 100):
+                first.send(100, "x" * SIZE, "backlog")
+        first.must(201, "PUT", "/v1/queues/backlog", {})
+        probe("alone")
+        fill(10_000)
+        probe("checkpoint")
+        third.stop()
+        fill(options.backlog)
+        third.start()
+        probe("repair")
+        first.must(204, "DELETE", "/v1/queues/backlog")
+        probe("deletion")
+
+
 def round_trips(cluster, queues, count=8_000):
     """Microseconds of CPU for a message that is sent, received and acknowledged by itself, in these queues in turn."""
     def trip(must, target):
@@ -223,6 +252,7 @@ def main():
         table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5},
                 "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
         train: {"binary": {}},
+        latency: {"binary": {}, "--seconds": {"type": int, "default": 20}, "--backlog": {"type": int, "default": 100_000}},
         chart: {"binary": {}, "file": {"type": Path}},
         soak: {"binary": {}, "--minutes": {"type": int, "default": 60}, "--backlog": {"type": int, "default": 5_000_000}},
     }.items():
