@@ -300,10 +300,7 @@ impl Coordinator {
                 }
             };
             if let Some(round) = round.as_mut().filter(|it| is_late || it.needs_spares(&open)) {
-                self.hurry(
-                    round.take_spares().into_iter().filter(|it| open.contains(it)),
-                    deadline,
-                );
+                self.hurry(round.hurry().into_iter().filter(|it| open.contains(it)), deadline);
             }
         }
         if hear(&mut open, answered.rest()) {

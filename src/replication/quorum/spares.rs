@@ -26,6 +26,8 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 const CALLS_MAX: usize = 64;
 /// Spares are hurried when a round takes so many times longer than usual.
 const PATIENCE: u32 = 2;
+/// The least time between two hurries.
+const REPEAT_TIME_MIN: Duration = Duration::from_millis(5);
 
 /// What the last rounds have shown about one set of replicas.
 struct Experience {
@@ -51,7 +53,7 @@ pub(super) struct SpareRound {
     pub(super) hurry_at: Instant,
     /// The replicas that may be asked as spares.
     slowest: Vec<NodeId>,
-    /// The replicas that were asked as spares, and have not been hurried.
+    /// The replicas that were asked as spares, and may still be putting off their fsync.
     spares: Vec<NodeId>,
     had_spares: bool,
 }
@@ -67,9 +69,12 @@ impl SpareRound {
         open.iter().all(|node| self.spares.contains(node))
     }
 
-    /// The replicas to hurry; each is returned once.
-    pub(super) fn take_spares(&mut self) -> Vec<NodeId> {
-        std::mem::take(&mut self.spares)
+    /// The replicas to hurry now. A hurry may overtake the request, so it is due again at growing intervals, until
+    /// the spares have synced by themselves.
+    pub(super) fn hurry(&mut self) -> Vec<NodeId> {
+        let age = self.began.elapsed();
+        self.hurry_at = self.began + age + age.max(REPEAT_TIME_MIN);
+        if age < SPARE_TIME { self.spares.clone() } else { std::mem::take(&mut self.spares) }
     }
 }
 
@@ -116,7 +121,7 @@ impl Spares {
     /// Learns from a round whose outcome became certain while the replicas in `open` had not answered.
     pub(super) fn end(&self, round: &SpareRound, replicas: &[NodeId], open: Vec<NodeId>) {
         let (now, mut known) = (Instant::now(), self.known());
-        let took = now - round.began;
+        let took = (now - round.began).min(SPARE_TIME);
         let slowest = if 2 * open.len() < replicas.len() { open } else { Vec::new() };
         let Some(experience) = known.get_mut(replicas) else {
             known.retain(|_, it| now < it.compared_at + 2 * CHOICE_TIME);
@@ -124,7 +129,7 @@ impl Spares {
             return;
         };
         experience.slowest = slowest;
-        experience.usual = (experience.usual * 7 + took.min(SPARE_TIME)) / 8;
+        experience.usual = (experience.usual * 7 + took) / 8;
         if !round.had_spares {
             experience.compared_at = now;
         }
@@ -145,7 +150,30 @@ mod tests {
         NODES.into_iter().for_each(|node| drop(spares.appoint(&mut round, node)));
         advance(TOOK).await;
         spares.end(&round, &NODES, open.to_vec());
-        round.take_spares()
+        round.hurry()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_spare_that_does_not_answer_is_hurried_again_a_few_times() {
+        let spares = Spares::default();
+        round(&spares, &NODES[2..]).await;
+        let (mut round, mut hurried_at_ms) = (spares.begin(&NODES), Vec::new());
+        let _call = spares.appoint(&mut round, NODES[2]);
+        while round.has_spares() {
+            advance(round.hurry_at - Instant::now()).await;
+            assert_eq!(round.hurry(), NODES[2..]);
+            hurried_at_ms.push(round.began.elapsed().as_millis());
+        }
+        assert_eq!(hurried_at_ms, [8, 16, 32, 64]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_first_round_counts_no_more_than_a_later_one() {
+        let spares = Spares::default();
+        let first = spares.begin(&NODES);
+        advance(20 * SPARE_TIME).await;
+        spares.end(&first, &NODES, NODES[2..].to_vec());
+        assert_eq!(spares.begin(&NODES).hurry_at, Instant::now() + PATIENCE * SPARE_TIME);
     }
 
     #[tokio::test(start_paused = true)]
