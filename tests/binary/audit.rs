@@ -2,9 +2,11 @@
 //! `tests/audit.tsv`, written by hand, and nothing else; and no secret is among them.
 #![allow(clippy::unwrap_used)]
 
+use super::common::eventually::eventually;
 use super::common::served::{Answer, As, Served};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 const ROOT: &str = "root's own password";
 const BOB: &str = "bob's first password";
@@ -184,12 +186,18 @@ async fn a_journey_is_in_the_audit_line_by_line() {
     let secrets = bob(&walk).await;
     root(&walk).await;
     rates(&walk).await;
+    let expected = include_str!("../audit.tsv").lines().filter(|line| !line.starts_with('#'));
+    let expected: Vec<_> = expected.collect();
+    // A thread of its own writes the log, so the last line may come after the last answer.
+    let is_written = async || {
+        let log = walk.served.log();
+        log.ends_with('\n') && lines(&log).last().map(String::as_str) == expected.last().copied()
+    };
+    eventually("the last line is written", Duration::from_secs(30), is_written).await;
     let log = walk.served.log();
     for secret in secrets.iter().map(String::as_str).chain([ROOT, BOB, BOB_NEW, WRONG]) {
         assert!(!log.contains(secret), "{secret}");
     }
-    let expected = include_str!("../audit.tsv").lines().filter(|line| !line.starts_with('#'));
-    let expected: Vec<_> = expected.collect();
     assert_eq!(expected[0], FIELDS.join("\t"));
     assert_eq!(lines(&log).join("\n"), expected[1..].join("\n"));
 }
