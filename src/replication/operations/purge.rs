@@ -13,7 +13,6 @@ use crate::protocol::stream::{MessageId, Place, PurgeScope};
 use crate::replication::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
 use crate::replication::quorum::routing::Route;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// What a redrive did.
@@ -217,18 +216,13 @@ impl Operations {
         }
         metrics::counter!("tertulia_messages_dead_total").increment(buried);
         let dead = replica.decide(&cell, reader, |state, _| state.dead(reader, None, max));
-        let items = dead.iter().map(|place| item(by_name(*place), SettleAction::Redrive)).collect();
+        let items =
+            dead.into_iter().map(|place| item(by_name(place), SettleAction::Redrive)).collect();
         let settled = self.settle(stream, reader, items, false).await;
-        let done = dead.into_iter().zip(settled).filter(|(_, settled)| *settled == Settled::Done);
-        let moved: BTreeSet<Place> = done.map(|(place, _)| place).collect();
+        let moved = settled.iter().filter(|settled| **settled == Settled::Done).count() as u64;
         // Not those that are about to be dead: they cannot be brought back yet.
-        let remaining = replica.decide(&cell, reader, |state, _| {
-            // The other replicas are a majority, and may have answered before this one has voted.
-            let oldest = state.dead(reader, None, max);
-            let stale = oldest.iter().filter(|place| moved.contains(place)).count();
-            state.counts(reader).dead.saturating_sub(stale as u64)
-        });
-        Ok(Redriven { moved: moved.len() as u64, remaining })
+        let remaining = replica.decide(&cell, reader, |state, _| state.counts(reader).dead);
+        Ok(Redriven { moved, remaining })
     }
 }
 

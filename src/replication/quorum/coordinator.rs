@@ -23,6 +23,7 @@ use crate::protocol::record::Value;
 use crate::replication::replica::{Replica, StoreFailed};
 use crate::security::keys::{DataKey, Keys};
 use crate::security::sealing::open_message;
+use futures_util::FutureExt as _;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -222,6 +223,9 @@ impl Coordinator {
     /// Sends a request to the replicas of a stream, until the operation's deadline [R54]. `local` is this
     /// node's own vote. `each` gets every answer once and returns whether the outcome is certain; calls still
     /// under way then go on in the background.
+    ///
+    /// If this node is a replica, it has voted or refused when this returns, unless it has to read its disk first.
+    /// Its commit may not be durable yet.
     pub(in crate::replication) async fn ask(
         &self,
         stream: &StreamRef,
@@ -261,10 +265,14 @@ impl Coordinator {
         // A node that is no replica has no vote.
         if replicas.contains(&me) {
             let own = answers.clone();
-            spawn.task(Box::pin(async move {
+            let mut vote = Box::pin(async move {
                 let reply = tokio::time::timeout(deadline.left(), local).await;
                 own.tell((me, reply.map_or(Err(CallError::Lost), of_local)));
-            }));
+            });
+            // The first poll makes the decision. In a task it could come after the others' majority.
+            if vote.as_mut().now_or_never().is_none() {
+                spawn.task(vote);
+            }
         }
         drop(answers);
         self.collect(answered, (&replicas, round), deadline, each).await;

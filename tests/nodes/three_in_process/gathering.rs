@@ -1,6 +1,7 @@
 //! Requests that are decided together keep their own senders and outcomes.
 
 use super::*;
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, join_all, select};
 use std::collections::BTreeSet;
 use tertulia::base::ids::RequesterId;
@@ -30,6 +31,20 @@ async fn g1_g8_sends_that_come_at_once_keep_their_senders_keys_and_outcomes() {
     }
     assert_eq!(got.len(), 20);
     assert!(got.iter().all(|it| it.content == content(&it.header.sender_name)));
+}
+
+/// The two others are a majority. If they answered first, a redrive would count its messages as still dead.
+#[tokio::test]
+async fn the_replica_of_the_coordinator_decides_before_the_others_can_answer() {
+    let three = Three::start().await;
+    three.send("one", true).await;
+    let got = three.receive(1, LEASE_MS).await.unwrap();
+    assert_eq!(three.count(0).await, 1);
+    let mut ack = Box::pin(three.settle(got[0].lease.item(SettleAction::Ack), false));
+    assert_eq!(ack.as_mut().now_or_never(), None);
+    // The runtime has one thread, so no task runs until the replica has counted.
+    assert_eq!(three.count(0).await, 0);
+    assert_eq!(ack.await, Settled::Done);
 }
 
 /// That a lease is lost needs the word of every replica, and one is silent.
