@@ -6,7 +6,7 @@
     tests/costs.py train BINARY
         The same loads without measuring, for docker/profile-guided.sh.
     tests/costs.py latency BINARY [--seconds N] [--backlog N]
-        Send times at 100 messages a second, while another queue's backlog is checkpointed, repaired and deleted.
+        Send times at 100 messages a second, while another queue's backlog is checkpointed, repaired, deleted and compacted.
     tests/costs.py chart BINARY FILE.svg
         CPU per message with few and many queues, and with a short and a long backlog.
     tests/costs.py soak BINARY [--minutes N] [--backlog N]
@@ -31,9 +31,6 @@ LOADS = {
     "one-in-flight": "--no-consume --in-flight 1",
     "100-per-second": "--rate 100 --consumers 1",
 }
-
-# The steps of a soak that run without a rate. The very first does not count: it is faster than any later one.
-CAPACITY_STEPS = {0, 1, 10, 20, 30, 42}
 
 
 class Cluster:
@@ -146,27 +143,44 @@ def latency(options):
     with Cluster(options.binary) as cluster:
         first, _, third = cluster.nodes
 
-        def probe(label):
-            checkpoints = lambda: third.metrics().get("tertulia_checkpoint_seconds_count", 0)
-            before = checkpoints()
+        def probe(label, evidence=None):
+            """`evidence` names the count of the third node that has to change, or the work has missed the probe."""
+            before = work_of(third)
             report = cluster.bench(LOADS["100-per-second"], options.seconds)
+            work = {name: now - before[name] for name, now in work_of(third).items()}
             p50, p99 = report["send_p50_ms"], report["send_p99_ms"]
-            print(f"{label:<11} p50 {p50:.1f} ms, p99 {p99:.1f} ms ({p99 / p50:.1f} times), longest {report['send_max_ms']:.0f} ms, "
-                  f"{checkpoints() - before:.0f} checkpoints on the third node", flush=True)
+            print(f"{label:<11} p50 {p50:.1f} ms, p99 {p99:.1f} ms ({p99 / p50:.1f} times), longest {report['send_max_ms']:.0f} ms; "
+                  + ", ".join(f"{count:,.0f} {name}" for name, count in work.items()), flush=True)
+            assert not evidence or work[evidence] > 0, f"no {evidence} during the probe: raise --seconds or --backlog"
 
-        def fill(count):
-            for _ in range(count // 100):
-                first.send(100, "x" * SIZE, "backlog")
+        def fill(count, queues=("backlog",)):
+            for queue in itertools.islice(itertools.cycle(queues), count // 100):
+                first.send(100, "x" * SIZE, queue)
         first.must(201, "PUT", "/v1/queues/backlog", {})
         probe("alone")
         fill(10_000)
-        probe("checkpoint")
+        probe("checkpoint", "checkpoints")
         third.stop()
         fill(options.backlog)
         third.start()
-        probe("repair")
+        probe("repair", "messages repaired")
         first.must(204, "DELETE", "/v1/queues/backlog")
-        probe("deletion")
+        probe("deletion", "segments freed")
+        # A fifth of each segment stays in use. Every checkpoint then moves the payloads of two segments.
+        for queue in ("goes", "stays"):
+            first.must(201, "PUT", f"/v1/queues/{queue}", {})
+        fill(options.backlog * 2, ["stays"] + ["goes"] * 4)
+        first.must(204, "DELETE", "/v1/queues/goes")
+        probe("thinning", "checkpoints")
+        probe("compaction", "segments freed")
+
+
+def work_of(node):
+    """Counts of a node's background work. Only their differences have a meaning."""
+    metrics = node.metrics()
+    return {"checkpoints": metrics.get("tertulia_checkpoint_seconds_count", 0),
+            "messages repaired": metrics.get("tertulia_messages_repaired_total", 0),
+            "segments freed": -metrics.get("tertulia_journal_segments", 0)}
 
 
 def round_trips(cluster, queues, count=8_000):
@@ -230,19 +244,18 @@ def soak(options):
 
         def waiting():
             return cluster.nodes[0].must(200, "GET", "/v1/queues/backlog")["stats"]["ready"]
-        rate = 0
         for n in range(60):
             work = beside.submit(fill if n < 20 else drain if waiting() else lambda: None)
-            # The backlog's load takes a share of the machine that changes, so the capacity beside it is found anew.
-            asked = 0 if n in CAPACITY_STEPS else rate
-            report = cluster.bench(LOADS["end-to-end"] + f" --rate {asked}", step)
-            rate = asked or int(0.8 * report["sends_per_second"])
+            # The backlog's load and the machine's speed change, so a sixth of each step finds the capacity anew.
+            full = cluster.bench(LOADS["end-to-end"], step // 6)
+            capacity = full["sends_per_second"]
+            report = cluster.bench(LOADS["end-to-end"] + f" --rate {int(0.8 * capacity)}", step - step // 6)
             work.result()
             disk = max(sum(it.stat().st_blocks for it in Path(node.data).rglob("*")) for node in cluster.nodes) >> 11
             print(f"{n + 1:2}: {waiting():9,} waiting, {max(cluster.fields('status', 'VmRSS')) >> 10:4} MiB of memory, "
-                  f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s of {asked or 'most':>5}, "
+                  f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s of {capacity:5.0f}, "
                   f"p50 {report['send_p50_ms']:6.1f} ms, p99 {report['send_p99_ms']:6.1f} ms, "
-                  f"{report['errors_total']} errors, {report['lost']} lost", flush=True)
+                  f"{full['errors_total'] + report['errors_total']} errors, {full['lost'] + report['lost']} lost", flush=True)
 
 
 def main():
