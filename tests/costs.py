@@ -106,8 +106,8 @@ class Cluster:
             list(pool.map(client, range(clients)))
 
 
-def consume(must, queue, count, **more):
-    leased = must("POST", f"{queue}/leases", {"max_messages": count, "wait_seconds": 5}, **more)["messages"]
+def consume(must, queue, count, wait_seconds=5, **more):
+    leased = must("POST", f"{queue}/leases", {"max_messages": count, "wait_seconds": wait_seconds}, **more)["messages"]
     if leased:
         must("POST", f"{queue}/settlements", {"ack": [it["receipt"] for it in leased]}, **more)
 
@@ -239,7 +239,7 @@ def soak(options):
 
             def paced(must, n):
                 time.sleep(max(0, began + step * n / batches - time.monotonic()))
-                consume(must, "backlog", 100)
+                consume(must, "backlog", 100, wait_seconds=0)
             cluster.each(paced, range(batches), 4)
 
         def waiting():
