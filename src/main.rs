@@ -1,6 +1,11 @@
-//! The `tertulia` command.
+//! The `tertulia` command: runs a node, and is a client of a running cluster.
+//!
+//! This package must contain only argument parsing and output. `docs/architecture.md` describes the library
+//! crates in the directories next to this file.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod cli;
 
 use std::process::ExitCode;
 
@@ -9,5 +14,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    ExitCode::from(tertulia::cli::run())
+    ExitCode::from(cli::run())
 }

@@ -7,14 +7,14 @@ use super::auth::authenticate_header;
 use super::context::Here;
 use super::legacy;
 use super::problem::{self, Problem};
-use crate::base::limits::{ANSWER_BYTES, HTTP2_WINDOW_BYTES, REQUEST_BYTES};
-use crate::base::memory::{Account, MemoryFull, Reservation, charged};
-use crate::broker::{Caller, Refusal};
 use crate::httpd::body::declared_bytes;
 use poem::http::Version;
 use poem::{Request, Response};
 use std::pin::pin;
 use std::task::Poll;
+use tertulia_base::limits::{ANSWER_BYTES, HTTP2_WINDOW_BYTES, REQUEST_BYTES};
+use tertulia_base::memory::{Account, MemoryFull, Reservation, charged};
+use tertulia_broker::{Caller, Refusal};
 use tokio::time::Instant;
 
 /// Finds the request's account, and charges the request to it.

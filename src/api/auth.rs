@@ -4,8 +4,6 @@
 use super::context::{Here, Scope};
 use super::problem::{self, Problem};
 use super::spec::operations::Operation;
-use crate::broker::Caller;
-use crate::broker::refusal::Refusal;
 use crate::httpd::in_flight::InFlight;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,6 +11,8 @@ use poem::http::header::AUTHORIZATION;
 use poem::{FromRequest, Request, RequestBody};
 use std::ops::Deref;
 use std::time::Duration;
+use tertulia_broker::Caller;
+use tertulia_broker::refusal::Refusal;
 use zeroize::Zeroizing;
 
 /// The caller, checked, with the request's scope.

@@ -6,9 +6,6 @@ use super::dto::objects::Strict;
 use super::dto::validate::{Faults, Validate};
 use super::lenient::{Nulls, rewritten};
 use super::problem::{Problem, cut};
-use crate::base::limits::ANSWER_BYTES;
-use crate::base::memory::Reservation;
-use crate::base::seams::long_work;
 use poem::http::header::{CONTENT_TYPE, ETAG, HeaderValue};
 use poem::http::{Method, StatusCode};
 use poem::{IntoResponse, Request, RequestBody, Response};
@@ -20,6 +17,9 @@ use poem_openapi::{ApiExtractor, ApiExtractorType, ApiResponse, ExtractParamOpti
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::sync::Arc;
+use tertulia_base::limits::ANSWER_BYTES;
+use tertulia_base::memory::Reservation;
+use tertulia_base::seams::long_work;
 
 /// The one content type of request bodies and of successful answers.
 const JSON: &str = "application/json";

@@ -1,10 +1,10 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::api::dto::messages::{ReceiveRequest, SendRequest};
-use crate::api::dto::queues::QueueConfig;
-use crate::api::dto::sessions::SessionRequest;
-use crate::api::dto::settlements::{SettlementAction, SettlementRequest};
-use crate::broker;
+use crate::dto::messages::{ReceiveRequest, SendRequest};
+use crate::dto::queues::QueueConfig;
+use crate::dto::sessions::SessionRequest;
+use crate::dto::settlements::{SettlementAction, SettlementRequest};
+use tertulia_broker as broker;
 
 /// Code and first field of the problem with a body; `None` when it is valid.
 fn wrong<T: DeserializeOwned + Validate>(body: &[u8]) -> Option<(String, String)> {
@@ -77,7 +77,7 @@ fn messages_have_one_body_and_bounded_attributes() {
 
 #[test]
 fn a_message_is_due_by_a_delay_or_at_a_time() {
-    use crate::broker::messages::send::Due;
+    use tertulia_broker::messages::send::Due;
     let of = |times: &str| format!(r#"{{"messages": [{{"body": "a"{times}}}]}}"#);
     let both = of(r#", "delay_seconds": 5, "deliver_at": "2026-01-02T03:04:05Z""#);
     assert_wrong::<SendRequest>(&both, "validation", "messages[0].deliver_at");
@@ -154,7 +154,7 @@ fn content_types_are_json_in_utf_8() {
 
 #[tokio::test]
 async fn answers_leave_absent_fields_out() {
-    use crate::api::dto::messages::{ReceiveResponse, ReceivedMessage};
+    use crate::dto::messages::{ReceiveResponse, ReceivedMessage};
     let message = |body, receipt: Option<&str>| broker::ReceivedMessage {
         id: "m".into(),
         receipt: receipt.map(str::to_owned),

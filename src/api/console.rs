@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn every_file_of_the_folder_is_served() {
-        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/api/console");
+        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let names = |prefix: &'static str| {
             let entries = std::fs::read_dir(folder.join(prefix)).unwrap();
             entries.map(move |it| format!("{prefix}{}", it.unwrap().file_name().display()))

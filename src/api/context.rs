@@ -3,13 +3,13 @@
 use super::ApiState;
 use super::legacy::{MomCall, MomOperation};
 use super::spec::operations::Operation;
-use crate::base::limits;
-use crate::broker::{Caller, RequestOrigin};
 use poem::{FromRequest, Request, RequestBody};
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_broker::{Caller, RequestOrigin};
 use tokio::time::Instant;
 
 /// What is known of a request before its handler runs.

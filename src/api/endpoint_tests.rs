@@ -1,17 +1,17 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::base::clock::SystemClock;
-use crate::base::limits;
-use crate::base::rng::SystemRng;
 use crate::httpd::refusal::HeadRefused;
 use poem::http::{Method, StatusCode};
 use poem::{Endpoint as _, Request, Response};
 use serde_json::Value;
+use tertulia_base::clock::SystemClock;
+use tertulia_base::limits;
+use tertulia_base::rng::SystemRng;
 use tokio::sync::oneshot;
 
 /// A broker for tests that send it no requests.
 fn broker() -> Arc<Broker> {
-    crate::broker::testing::broker()
+    tertulia_broker::testing::broker()
 }
 
 fn api(ready: Readiness) -> Api {
@@ -26,7 +26,7 @@ fn api(ready: Readiness) -> Api {
         max_body_bytes: limits::BODY_BYTES_MAX,
         cors_origins: vec!["https://friend.example".to_owned()],
         trusted_proxies: Vec::new(),
-        spawn: Arc::new(crate::base::seams::SystemSpawn),
+        spawn: Arc::new(tertulia_base::seams::SystemSpawn),
     }
 }
 
@@ -255,7 +255,7 @@ where
 
 /// Registers a user, and returns the value of an `Authorization` header with a session of it.
 async fn session_at(broker: &Broker, name: &str) -> String {
-    use crate::broker::testing::{HERE, PASSWORD, user};
+    use tertulia_broker::testing::{HERE, PASSWORD, user};
     user(broker, name).await;
     let session = broker.access.log_in(name, PASSWORD, 60, HERE).await.unwrap();
     format!("Bearer {}", session.token.as_str())
@@ -341,7 +341,7 @@ async fn a_write_goes_on_when_its_client_leaves_and_a_receive_does_not() {
 #[should_panic(expected = "`get_queue` answers `draining`")]
 async fn a_problem_outside_its_row_is_a_mistake_of_ours() {
     let odd = behind(|_| async {
-        Err(problem::Problem::from(crate::broker::refusal::Refusal::Draining).into())
+        Err(problem::Problem::from(tertulia_broker::refusal::Refusal::Draining).into())
     })
     .await;
     ask(&odd, known(get("/v1/queues/a"))).await;

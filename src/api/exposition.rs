@@ -3,12 +3,12 @@
 use super::auth::identify;
 use super::context::Here;
 use super::{problem, site};
-use crate::broker::messages::depths::STATES;
-use crate::broker::{Broker, Caller, Quota};
-use crate::config::MetricsAccess;
+use crate::MetricsAccess;
 use futures_util::future::join_all;
 use poem::Request;
 use std::fmt::Write as _;
+use tertulia_broker::messages::depths::STATES;
+use tertulia_broker::{Broker, Caller, Quota};
 
 /// Whether a request gets the metrics without credentials.
 pub(super) fn are_open_to(request: &Request, access: MetricsAccess) -> bool {

@@ -15,11 +15,6 @@ use super::run_to_end::RunningHandler;
 use super::spec::operations::Operation;
 use super::spec::routes::{self, MatchedPath};
 use super::{ApiState, Readiness, site, spec};
-use crate::base::ids::RequesterId;
-use crate::base::limits::{OPERATION_TIME, PARAMETERS_MAX};
-use crate::base::memory::{Account, Reservation};
-use crate::base::seams::{Rng, Spawn};
-use crate::broker::refusal::Outcome;
 use crate::httpd::body::{BodyReader, discard};
 use crate::httpd::in_flight::RequestSlots;
 use crate::httpd::refusal::HeadRefused;
@@ -37,6 +32,11 @@ use std::any::Any;
 use std::net::{IpAddr, Ipv4Addr};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
+use tertulia_base::ids::RequesterId;
+use tertulia_base::limits::{OPERATION_TIME, PARAMETERS_MAX};
+use tertulia_base::memory::{Account, Reservation};
+use tertulia_base::seams::{Rng, Spawn};
+use tertulia_broker::refusal::Outcome;
 use tokio::time::Instant;
 
 /// The header that names a request.

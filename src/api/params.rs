@@ -10,12 +10,12 @@ use super::dto::topics::{TopicDeletionMode, TopicInclude};
 use super::dto::users::Owned;
 use super::problem::Problem;
 use super::spec::routes;
-use crate::base::limits;
-use crate::base::names::{NAME_PATTERN, QueueName, SubscriptionName, TopicName, UserName};
 use poem::{Request, RequestBody};
 use poem_openapi::registry::{MetaParamIn, MetaSchema, MetaSchemaRef, Registry};
 use poem_openapi::types::{ParseFromParameter, Type};
 use poem_openapi::{ApiExtractor, ApiExtractorType, ExtractParamOptions};
+use tertulia_base::limits;
+use tertulia_base::names::{NAME_PATTERN, QueueName, SubscriptionName, TopicName, UserName};
 
 /// What opaque strings (ids, receipts, cursors, etags) look like.
 pub const OPAQUE_PATTERN: &str = "^[A-Za-z0-9_-]+$";
@@ -103,7 +103,7 @@ macro_rules! segments {
     )*};
 }
 
-fn name_fault(field: &str, error: crate::base::names::NameError) -> Problem {
+fn name_fault(field: &str, error: tertulia_base::names::NameError) -> Problem {
     Problem::invalid(field, error.to_string(), "name")
 }
 
@@ -147,14 +147,14 @@ segments! {
     MessageSegment,
         |text| match is_opaque(text, ID_CHARS_MAX) {
             true => Ok(()),
-            false => Err(crate::broker::refusal::Refusal::MessageNotFound.into()),
+            false => Err(tertulia_broker::refusal::Refusal::MessageNotFound.into()),
         },
         text(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// A receipt. What does not look like one is an invalid receipt, whatever it is.
     ReceiptSegment,
         |text| match is_opaque(text, limits::RECEIPT_CHARS_MAX) {
             true => Ok(()),
-            false => Err(crate::broker::refusal::Refusal::ReceiptInvalid.into()),
+            false => Err(tertulia_broker::refusal::Refusal::ReceiptInvalid.into()),
         },
         text(OPAQUE_PATTERN, 1, limits::RECEIPT_CHARS_MAX);
 }

@@ -1,9 +1,9 @@
 //! Where bodies and frames are parsed. A large one takes tenths of a second, so it must not occupy a thread
 //! of the runtime: every other request on that thread would wait.
 
-use crate::base::limits::{LARGE_PARSES_AT_ONCE, SHORT_WORK_BYTES_MAX};
-use crate::base::seams::{Spawn, blocking};
 use std::sync::Arc;
+use tertulia_base::limits::{LARGE_PARSES_AT_ONCE, SHORT_WORK_BYTES_MAX};
+use tertulia_base::seams::{Spawn, blocking};
 use tokio::sync::Semaphore;
 
 /// The threads that parse large inputs.

@@ -2,10 +2,6 @@
 //! refusals and of everything the framework refuses. No internal detail leaves in a 500.
 
 use super::codes::{self, Code};
-use crate::base::limits;
-use crate::broker::Quota;
-use crate::broker::cluster::layout::AtRisk;
-use crate::broker::refusal::{Fault, Outcome, Refusal};
 use crate::httpd::refusal::HeadRefused;
 use poem::error::{MethodNotAllowedError, NotFoundError, ResponseError};
 use poem::http::StatusCode;
@@ -14,6 +10,10 @@ use poem::{IntoResponse, Response};
 use poem_openapi::Object;
 use poem_openapi::error as openapi;
 use serde::Serialize;
+use tertulia_base::limits;
+use tertulia_broker::Quota;
+use tertulia_broker::cluster::layout::AtRisk;
+use tertulia_broker::refusal::{Fault, Outcome, Refusal};
 
 /// The content type of every problem.
 pub const CONTENT_TYPE: &str = "application/problem+json";
@@ -262,7 +262,7 @@ fn from_state(refusal: Refusal) -> Problem {
             Problem::new(codes::NAME_TAKEN, format!("another {what} has this name"))
         }
         Refusal::ConfigDiffers(differences) => {
-            let message = |d: &crate::broker::refusal::Difference| {
+            let message = |d: &tertulia_broker::refusal::Difference| {
                 format!("wanted {}, is {}", d.wanted, d.actual)
             };
             let errors = differences

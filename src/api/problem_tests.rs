@@ -1,6 +1,6 @@
 use super::*;
-use crate::broker::cluster::layout::AtRisk;
-use crate::broker::refusal::Difference;
+use tertulia_broker::cluster::layout::AtRisk;
+use tertulia_broker::refusal::Difference;
 
 fn every_refusal() -> Vec<(Refusal, &'static str)> {
     let fault = Fault { field: "a".into(), message: "b".into(), code: "c" };

@@ -3,12 +3,12 @@
 
 use super::context::Here;
 use super::dispatch::Handling;
-use crate::base::memory::Reservation;
-use crate::base::seams::{Spawn, task_from_drop};
 use crate::httpd::in_flight::SlotGuard;
 use poem::Response;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use tertulia_base::memory::Reservation;
+use tertulia_base::seams::{Spawn, task_from_drop};
 
 /// The operations that end with their client.
 const END_WITH_CLIENT: [&str; 2] = ["receive_messages", "receive_subscription_messages"];

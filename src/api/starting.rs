@@ -5,9 +5,7 @@ use super::exposition::are_open_to;
 use super::middleware::{X_REQUEST_ID, request_id};
 use super::problem::Problem;
 use super::{Readiness, codes};
-use crate::base::ids::NodeId;
-use crate::base::seams::Rng;
-use crate::config::MetricsAccess;
+use crate::MetricsAccess;
 use crate::httpd::App;
 use futures_util::future::BoxFuture;
 use poem::endpoint::DynEndpoint;
@@ -15,6 +13,8 @@ use poem::http::Version;
 use poem::http::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
 use poem::{Request, Response};
 use std::sync::{Arc, OnceLock};
+use tertulia_base::ids::NodeId;
+use tertulia_base::seams::Rng;
 use tokio::sync::watch;
 
 /// Answers in the place of the API until there is one.
@@ -93,9 +93,9 @@ impl DynEndpoint for Starting {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
     use poem::http::StatusCode;
     use poem::{Endpoint as _, EndpointExt as _};
+    use tertulia_base::rng::SystemRng;
 
     async fn ask(app: &App, path: &'static str) -> (StatusCode, String) {
         let request = Request::builder().uri_str(path).finish();

@@ -1,8 +1,8 @@
 //! W3C Trace Context: the header `traceparent` of a send or a publish is kept with its messages.
 
 use super::dto::messages::OutgoingMessage;
-use crate::broker;
 use poem::Request;
+use tertulia_broker as broker;
 
 /// The request's `traceparent`. One that is not of the standard's form is ignored, as the standard says.
 pub(super) fn parent_of(request: &Request) -> Option<String> {

@@ -212,8 +212,8 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_make_room_for_the_buffers_of_their_address() {
-        use crate::base::limits::CONNECTIONS_BYTES_MAX as ALL;
-        let (table, memory) = (Connections::new(10), crate::base::memory::Memory::default());
+        use crate::limits::CONNECTIONS_BYTES_MAX as ALL;
+        let (table, memory) = (Connections::new(10), crate::memory::Memory::default());
         let open: Vec<_> = (0..3).map(|_| table.admit(at(1), false).unwrap()).collect();
         let account = memory.of_connections(at(1), false);
         open.iter().for_each(|it| it.charge(&account, ALL / 8).unwrap());

@@ -136,7 +136,7 @@ impl SubscriptionId {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::rng::SystemRng;
+    use crate::rng::SystemRng;
 
     #[test]
     fn an_id_survives_its_text() {

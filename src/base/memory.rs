@@ -106,8 +106,9 @@ impl Default for Memory {
 
 impl Memory {
     /// A memory with so many bytes for all users, and so many for all clients that are not known.
-    #[cfg(test)]
-    pub(crate) fn new(users: usize, strangers: usize) -> Self {
+    #[cfg(any(test, feature = "checks"))]
+    #[must_use]
+    pub fn new(users: usize, strangers: usize) -> Self {
         Self::planned(MemoryPlan { users, strangers, ..MemoryPlan::within(None) })
     }
 
@@ -330,6 +331,6 @@ mod tests {
             assert!(account.reserve(BODY_COST * plan.body_bytes_max() + (1 << 20)).is_ok());
         }
         assert_eq!(MemoryPlan::within(Some(2_240 << 20)), MemoryPlan::within(None));
-        assert!(MemoryPlan::within(None).body_bytes_max() >= crate::base::limits::BODY_BYTES_TOP);
+        assert!(MemoryPlan::within(None).body_bytes_max() >= crate::limits::BODY_BYTES_TOP);
     }
 }

@@ -4,7 +4,7 @@
 /// Fails when something takes over a tenth more than it did when this was written, or over a tenth less:
 /// then the number is to be changed, and the change has a reason.
 #[track_caller]
-pub(crate) fn pin(what: &str, bytes: usize, pinned: usize) {
+pub fn pin(what: &str, bytes: usize, pinned: usize) {
     let slack = pinned / 10;
     let fits = (pinned - slack..=pinned + slack).contains(&bytes);
     assert!(fits, "{what}: {bytes} bytes, it was {pinned}");

@@ -4,7 +4,7 @@
 //! a machine reads them. None holds a secret, a hash or a message.
 
 use super::{Caller, Refusal, RequestOrigin};
-use crate::base::names::UserName;
+use tertulia_base::names::UserName;
 
 /// Done as asked.
 pub(super) const OK: &str = "ok";

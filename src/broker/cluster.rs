@@ -7,20 +7,20 @@ pub(super) mod stepping_back;
 
 use super::access::Access;
 use super::{BrokerParts, BrokerResult, Caller, Page};
-use crate::base::ids::NodeId;
-use crate::base::names::Zone;
-use crate::base::seams::Rng;
-use crate::layout::members::Layout;
-use crate::layout::seats::Seats;
-use crate::membership::{Ailments, Member, Members};
-use crate::metadata::{Catalog, Registers};
-use crate::replication::operations::Operations;
-use crate::replication::operations::stats::Lacking;
-use crate::replication::quorum::coordinator::Coordinator;
-use crate::replication::repair::Repairer;
-use crate::telemetry::roster::{Roster, WorkerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_base::names::Zone;
+use tertulia_base::roster::{Roster, WorkerState};
+use tertulia_base::seams::Rng;
+use tertulia_metadata::{Catalog, Registers};
+use tertulia_net::membership::{Ailments, Member, Members};
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::layout::seats::Seats;
+use tertulia_replication::operations::Operations;
+use tertulia_replication::operations::stats::Lacking;
+use tertulia_replication::quorum::coordinator::Coordinator;
+use tertulia_replication::repair::Repairer;
 use tokio::sync::watch;
 
 /// What a broker knows of its cluster.

@@ -2,11 +2,11 @@
 //! filters that it was made for.
 
 use super::{BrokerResult, Page, Refusal};
-use crate::base::limits::PAGE_MAX;
-use crate::security::Keys;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use subtle::ConstantTimeEq as _;
+use tertulia_base::limits::PAGE_MAX;
+use tertulia_security::Keys;
 
 const MARK_BYTES: usize = 16;
 /// Characters of a cursor, at most: a MAC and the longest name take fewer. Longer ones are refused unread.
@@ -93,9 +93,9 @@ pub(crate) fn page_limit(limit: i32) -> BrokerResult<usize> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
-    use crate::security::ClusterSecret;
     use proptest::prelude::*;
+    use tertulia_base::rng::SystemRng;
+    use tertulia_security::ClusterSecret;
 
     fn keys() -> Keys {
         Keys::derive(&ClusterSecret::generate(&SystemRng), "test")

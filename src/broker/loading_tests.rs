@@ -7,14 +7,14 @@ use super::{
     Body, Broker, Caller, Durability, OutgoingMessage, QueueChange, ReceiveRequest, SendStatus,
     Source,
 };
-use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::base::names::QueueName;
-use crate::protocol::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
-use crate::protocol::stream::MessageId;
-use crate::store::{RowOp, Table, WriteClass};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::names::QueueName;
+use tertulia_protocol::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
+use tertulia_protocol::stream::MessageId;
+use tertulia_store::{RowOp, Table, WriteClass};
 
 const QUEUES: usize = 6;
 const ROUNDS: usize = 40;

@@ -2,22 +2,24 @@
 #![allow(clippy::unwrap_used)]
 use super::refusal::CHANGED;
 use super::{Address, Outcome, Refusal};
-use crate::base::ids::UserId;
-use crate::base::limits::REGISTER_TIME;
-use crate::base::names::QueueName;
-use crate::base::rules::{Rule, without};
-use crate::broker::records::Step;
-use crate::broker::testing::{HERE, PASSWORD, broker_among, broker_at, user};
-use crate::broker::{
+use crate::records::Step;
+use crate::testing::{HERE, PASSWORD, broker_among, broker_at, user};
+use crate::{
     Body, Broker, Durability, Messages, OutgoingMessage, Owned, QueueChange, ReceiveRequest,
     Source, SubscriptionChange, TopicChange, UserPatch, etag,
 };
-use crate::metadata::testing::{MEMBERS, Nodes, queue};
-use crate::metadata::{Draft, Registers};
-use crate::protocol::op;
-use crate::protocol::record::{Grant, Grantee, Kind, Record, RecordKey, RecordState, Right, Value};
 use futures_util::FutureExt as _;
 use std::sync::Arc;
+use tertulia_base::ids::UserId;
+use tertulia_base::limits::REGISTER_TIME;
+use tertulia_base::names::QueueName;
+use tertulia_base::rules::{Rule, without};
+use tertulia_metadata::testing::{MEMBERS, Nodes, queue};
+use tertulia_metadata::{Draft, Registers};
+use tertulia_protocol::op;
+use tertulia_protocol::record::{
+    Grant, Grantee, Kind, Record, RecordKey, RecordState, Right, Value,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_a_name_that_was_made_anew_elsewhere_is_not_said_to_be_gone() {

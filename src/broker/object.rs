@@ -1,14 +1,14 @@
 //! What queues and topics have in common: a name, an owner, grants, and messages under a key.
 
 use super::{BrokerResult, Refusal};
-use crate::base::ids::UserId;
-use crate::base::names::{QueueName, TopicName};
-use crate::metadata::Catalog;
-use crate::protocol::record::{
-    Ending, Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic, Value,
-};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::UserId;
+use tertulia_base::names::{QueueName, TopicName};
+use tertulia_metadata::Catalog;
+use tertulia_protocol::record::{
+    Ending, Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic, Value,
+};
 
 /// A queue or a topic.
 pub trait Object: Clone + Send + Sync {

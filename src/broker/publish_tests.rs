@@ -9,8 +9,8 @@ use super::{
     ReceivedMessage, Refusal, ReleaseOutcome, SendStatus, Settlement, Source, SubscriptionChange,
     TopicChange,
 };
-use crate::protocol::record::Start;
 use std::sync::Arc;
+use tertulia_protocol::record::Start;
 
 fn message(text: &str, routing_key: &str) -> OutgoingMessage {
     let routing_key = Some(routing_key.to_owned());
@@ -33,7 +33,7 @@ async fn subscribe(broker: &Broker, by: &Caller, name: &str, change: Subscriptio
 }
 
 fn filter(routing_key: &str) -> SubscriptionChange {
-    let filter = crate::protocol::record::Filter {
+    let filter = tertulia_protocol::record::Filter {
         routing_key: Some(routing_key.to_owned()),
         ..Default::default()
     };
@@ -136,7 +136,7 @@ async fn g15_a_link_puts_exactly_one_copy_into_its_queue_however_often_it_is_for
     assert_eq!(refused, Refusal::DeliversToQueue);
     // The topic has nothing left to forward, so forwarding again moves nothing.
     let record =
-        broker.records.catalog.topic(&crate::base::names::TopicName::parse("news").unwrap());
+        broker.records.catalog.topic(&tertulia_base::names::TopicName::parse("news").unwrap());
     let record = record.unwrap();
     broker.messages.forward_left(&record, record.topic().unwrap()).await.unwrap();
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
@@ -160,10 +160,10 @@ async fn g14_the_dead_leave_for_the_queue_that_was_named_or_stay() {
     let reason = Some(Reason("too ill".to_owned()));
     let settlement = Settlement { reason: reason.clone(), ..Settlement::new(receipt, action) };
     broker.messages.settle(&ana, sub("mortal"), vec![settlement]).await.unwrap();
-    let name = crate::base::names::TopicName::parse("news").unwrap();
+    let name = tertulia_base::names::TopicName::parse("news").unwrap();
     let record = broker.records.catalog.topic(&name).unwrap();
-    let key = crate::protocol::record::RecordKey::new(
-        crate::protocol::record::Kind::Topic,
+    let key = tertulia_protocol::record::RecordKey::new(
+        tertulia_protocol::record::Kind::Topic,
         name.as_str(),
     );
     let stream = broker.objects.stream_of(&record, record.topic().unwrap()).unwrap();
@@ -212,10 +212,10 @@ async fn a_topic_counts_each_message_once_and_a_subscription_its_own() {
     broker.messages.purge(&ana, sub("all")).await.unwrap();
     assert_eq!(of("all").await, (0, 0, 0, 0));
     assert!(of_topic().await.approximate, "the rows are still being removed");
-    let name = crate::base::names::TopicName::parse("news").unwrap();
+    let name = tertulia_base::names::TopicName::parse("news").unwrap();
     let record = broker.records.catalog.topic(&name).unwrap();
     let stream = broker.objects.stream_of(&record, record.topic().unwrap()).unwrap();
-    let reader = crate::base::ids::SubscriptionId::of(record.generation);
+    let reader = tertulia_base::ids::SubscriptionId::of(record.generation);
     broker.messages.maintenance.attend(&stream, reader).await.unwrap();
     let left = of_topic().await;
     assert_eq!((left.messages, left.approximate), (2, false), "the other one holds two");
@@ -247,7 +247,7 @@ async fn r33_a_queue_sends_its_dead_on_and_no_two_queues_send_them_round() {
         .settle(&ana, Source::Queue("work"), vec![Settlement::new(receipt, action)])
         .await
         .unwrap();
-    let name = crate::base::names::QueueName::parse("work").unwrap();
+    let name = tertulia_base::names::QueueName::parse("work").unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
     let key = super::objects::queues::queue_key(&name);
     let stream = broker.objects.stream_of(&record, record.queue().unwrap()).unwrap();
@@ -287,7 +287,7 @@ async fn bury(broker: &Arc<Broker>, by: &Caller, queue: &str) {
     let poison = |message: ReceivedMessage| Settlement::new(message.receipt.unwrap(), action);
     let all = got.into_iter().map(poison).collect();
     broker.messages.settle(by, Source::Queue(queue), all).await.unwrap();
-    let name = crate::base::names::QueueName::parse(queue).unwrap();
+    let name = tertulia_base::names::QueueName::parse(queue).unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
     let stream = broker.objects.live_stream(&record).unwrap();
     broker.messages.move_dead(&super::objects::queues::queue_key(&name), &record, &stream).await;
@@ -297,7 +297,7 @@ async fn bury(broker: &Arc<Broker>, by: &Caller, queue: &str) {
 async fn f17_what_cannot_leave_holds_up_nothing_behind_it() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
-    let last = usize::from(crate::base::limits::LINK_HOPS_MAX);
+    let last = usize::from(tertulia_base::limits::LINK_HOPS_MAX);
     let names: Vec<String> = (0..=last).map(|n| format!("q{n}")).collect();
     let into =
         |name: &str| QueueChange { dead_letter: Some(name.to_owned()), ..QueueChange::default() };
@@ -336,7 +336,7 @@ async fn a_link_moves_as_much_as_fits_into_a_full_queue_and_in_order() {
         publish(&broker, &ana, &texts_of(n), "x").await;
     }
     let record =
-        broker.records.catalog.topic(&crate::base::names::TopicName::parse("news").unwrap());
+        broker.records.catalog.topic(&tertulia_base::names::TopicName::parse("news").unwrap());
     let record = record.unwrap();
     let mut got = Vec::new();
     for _ in 0..10 {
@@ -401,12 +401,12 @@ async fn r45_a_link_waits_without_its_right_and_goes_on_with_it() {
     broker.objects.put_queue(&ana, "inbox", QueueChange::default()).await.unwrap();
     broker
         .objects
-        .put_topic_grant(&ana, "news", "eva", [crate::protocol::record::Right::Subscribe])
+        .put_topic_grant(&ana, "news", "eva", [tertulia_protocol::record::Right::Subscribe])
         .await
         .unwrap();
     broker
         .objects
-        .put_grant(&ana, "inbox", "eva", [crate::protocol::record::Right::Send])
+        .put_grant(&ana, "inbox", "eva", [tertulia_protocol::record::Right::Send])
         .await
         .unwrap();
     let into = SubscriptionChange { deliver_to: Some("inbox".into()), ..Default::default() };
@@ -416,7 +416,7 @@ async fn r45_a_link_waits_without_its_right_and_goes_on_with_it() {
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
     broker
         .objects
-        .put_grant(&ana, "inbox", "eva", [crate::protocol::record::Right::Send])
+        .put_grant(&ana, "inbox", "eva", [tertulia_protocol::record::Right::Send])
         .await
         .unwrap();
     // As the worker does: queues first, then topics.

@@ -8,13 +8,13 @@
 //! after a conflict. So without `If-Match` the last writer wins, per field.
 
 use super::{BrokerParts, BrokerResult, Refusal, refusal_of_change};
-use crate::base::ids::Generation;
-use crate::base::rules::{Rule, rule_on};
-use crate::metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
-use crate::protocol::record::{Record, RecordKey, RecordState, Value};
 use futures_util::future::{FutureExt as _, join_all};
 use std::slice::from_ref;
 use std::sync::Arc;
+use tertulia_base::ids::Generation;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
+use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
 
 /// How many attempts a change has before the client is told to try again later.
 const TRIES_MAX: usize = 16;

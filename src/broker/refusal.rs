@@ -213,7 +213,7 @@ impl Refusal {
 
 impl Fault {
     /// A fault from its parts.
-    pub(crate) fn new(field: &str, code: &'static str, message: impl Into<String>) -> Self {
+    pub fn new(field: &str, code: &'static str, message: impl Into<String>) -> Self {
         Self { field: field.to_owned(), message: message.into(), code }
     }
 }

@@ -3,7 +3,7 @@
 use super::objects::queue_settings::{DEFAULTS, QueueChange};
 use super::testing::*;
 use super::*;
-use crate::protocol::record::{Ordering, QueueConfig};
+use tertulia_protocol::record::{Ordering, QueueConfig};
 
 const NONE: QueueChange = QueueChange {
     lease_seconds: None,
@@ -486,7 +486,7 @@ async fn what_is_leased_at_the_head_keeps_nothing_behind_it() {
     send(&broker, &ana, "b").await;
     clock.advance_ms(61_000);
     broker.messages.look_at_heads(None).await;
-    let name = crate::base::names::QueueName::parse("q").unwrap();
+    let name = tertulia_base::names::QueueName::parse("q").unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
     let stream = broker.objects.live_stream(&record).unwrap();
     assert_eq!(broker.messages.operations.kept(&stream).await.unwrap().messages, 1);

@@ -3,52 +3,53 @@
 
 use super::cluster::ClusterParts;
 use super::{Broker, BrokerParts, BrokerSettings, Caller, Credential, Refusal};
-use crate::base::clock::ServiceClock;
-use crate::base::cluster_clock::ClusterClock;
-use crate::base::hlc::HlcClock;
-use crate::base::ids::{Boot, NodeId};
-use crate::base::rng::SystemRng;
-use crate::base::seams::{Clock, Rng, Spawn, SystemSpawn};
-use crate::layout::members::Layout;
-use crate::membership::Members;
-use crate::metadata::testing::{Nodes, registers_alone};
-use crate::metadata::{Layouts, Registers};
-use crate::protocol::record::{Kind, Record, RecordKey};
-use crate::replication::Replication;
-use crate::replication::quorum::coordinator::CoordinatorParts;
-use crate::replication::quorum::peers::Peers;
-use crate::replication::replica::timers::Timers;
-use crate::replication::replica::{Replica, ReplicaParts};
-use crate::security::{ClusterSecret, Keys, Passwords, ReceiptSealer};
-use crate::store::{Store, scratch};
-use crate::telemetry::roster::Roster;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tertulia_base::clock::ServiceClock;
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::hlc::HlcClock;
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::rng::SystemRng;
+use tertulia_base::roster::Roster;
+use tertulia_base::seams::{Clock, Rng, Spawn, SystemSpawn};
+use tertulia_metadata::testing::{Nodes, registers_alone};
+use tertulia_metadata::{Layouts, Registers};
+use tertulia_net::membership::Members;
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::record::{Kind, Record, RecordKey};
+use tertulia_replication::Replication;
+use tertulia_replication::quorum::coordinator::CoordinatorParts;
+use tertulia_replication::quorum::peers::Peers;
+use tertulia_replication::replica::timers::Timers;
+use tertulia_replication::replica::{Replica, ReplicaParts};
+use tertulia_security::{ClusterSecret, Keys, Passwords, ReceiptSealer};
+use tertulia_store::{Store, scratch};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// The client address in tests.
-pub(crate) const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+pub const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 /// Another client address.
-pub(crate) const THERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
+pub const THERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
 /// The password of every user that `user` makes.
-pub(crate) const PASSWORD: &str = "correct horse";
+pub const PASSWORD: &str = "correct horse";
 
 /// A clock that tests move.
 #[derive(Default)]
-pub(crate) struct TestClock {
+pub struct TestClock {
     boottime_ms: AtomicU64,
     ahead_ms: AtomicU64,
 }
 
 impl TestClock {
     /// Sets how far the wall clock alone is ahead.
-    pub(crate) fn set_ahead_ms(&self, ms: u64) {
+    pub fn set_ahead_ms(&self, ms: u64) {
         self.ahead_ms.store(ms, Ordering::Relaxed);
     }
 
-    pub(crate) fn advance_ms(&self, ms: u64) {
+    /// Advances both the wall clock and the boot clock.
+    pub fn advance_ms(&self, ms: u64) {
         self.boottime_ms.fetch_add(ms, Ordering::Relaxed);
     }
 }
@@ -66,39 +67,36 @@ impl Clock for TestClock {
 }
 
 /// A broker with open registration and no configured administrator, over an empty store.
-pub(crate) fn broker() -> Arc<Broker> {
+pub fn broker() -> Arc<Broker> {
     broker_and_clock().0
 }
 
 /// A broker as `broker` makes it, and its clock.
-pub(crate) fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
+pub fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
     broker_with(BrokerSettings {
-        registration: crate::config::RegistrationPolicy::Open,
+        registration: crate::RegistrationPolicy::Open,
         admin_configured: false,
     })
 }
 
 /// A broker with these settings over an empty store, and its clock.
-pub(crate) fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClock>) {
+pub fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClock>) {
     let store = scratch();
     broker_on(store.clone(), registers_alone(ME, store), settings)
 }
 
 /// A broker whose records are decided among these nodes; it is the first of them.
-pub(crate) fn broker_among(nodes: &Nodes) -> Arc<Broker> {
+pub fn broker_among(nodes: &Nodes) -> Arc<Broker> {
     broker_at(nodes, ME)
 }
 
 /// The broker of one of these nodes. It shares its records with the others, and keeps messages alone.
-pub(crate) fn broker_at(nodes: &Nodes, node: NodeId) -> Arc<Broker> {
+pub fn broker_at(nodes: &Nodes, node: NodeId) -> Arc<Broker> {
     let (store, registers) = nodes.start_on_disk(node);
     broker_on(
         store,
         registers,
-        BrokerSettings {
-            registration: crate::config::RegistrationPolicy::Open,
-            admin_configured: false,
-        },
+        BrokerSettings { registration: crate::RegistrationPolicy::Open, admin_configured: false },
     )
     .0
 }
@@ -116,7 +114,7 @@ fn broker_on(
         registers,
         receipts: Arc::new(ReceiptSealer::new(&keys, ME, Boot(1), &SystemRng)),
         stopping: CancellationToken::new(),
-        memory: crate::base::memory::Memory::default(),
+        memory: tertulia_base::memory::Memory::default(),
         keys,
         passwords: Arc::new(Passwords::new(4, Arc::new(SystemSpawn), rng.clone())),
         clock: clock.clone(),
@@ -169,7 +167,7 @@ fn replication(
 }
 
 /// Registers a user. The first one of a broker becomes its administrator.
-pub(crate) async fn user(broker: &Broker, name: &str) -> Caller {
+pub async fn user(broker: &Broker, name: &str) -> Caller {
     let entry = broker.access.register(None, HERE, name, PASSWORD).await.unwrap();
     let (name, _) = broker.records.catalog.user_by_id(entry.value.id).unwrap();
     let admin = entry.value.admin;
@@ -183,18 +181,18 @@ pub(crate) async fn user(broker: &Broker, name: &str) -> Caller {
 }
 
 /// Logs a user in.
-pub(crate) async fn log_in(broker: &Broker, name: &str) -> Caller {
+pub async fn log_in(broker: &Broker, name: &str) -> Caller {
     let new = broker.access.log_in(name, PASSWORD, 600, HERE).await.unwrap();
     broker.access.authenticate_bearer(new.token.as_str(), HERE).await.unwrap()
 }
 
 /// The record of a live queue.
-pub(crate) fn queue_record(broker: &Broker, name: &str) -> Arc<Record> {
+pub fn queue_record(broker: &Broker, name: &str) -> Arc<Record> {
     broker.records.catalog.live(&RecordKey::new(Kind::Queue, name)).unwrap()
 }
 
 /// The first field that is wrong.
-pub(crate) fn fault(refusal: &Refusal) -> &str {
+pub fn fault(refusal: &Refusal) -> &str {
     match refusal {
         Refusal::Invalid(faults) => &faults[0].field,
         other => panic!("{other}"),
@@ -202,11 +200,11 @@ pub(crate) fn fault(refusal: &Refusal) -> &str {
 }
 
 /// The set of a topic's subscriptions, as its record has it.
-pub(crate) fn readers_of(
+pub fn readers_of(
     broker: &Broker,
-    topic: crate::base::ids::Generation,
-) -> crate::protocol::stream::SubscriptionSet {
-    use crate::protocol::record::{Kind, RecordKey, Value};
+    topic: tertulia_base::ids::Generation,
+) -> tertulia_protocol::stream::SubscriptionSet {
+    use tertulia_protocol::record::{Kind, RecordKey, Value};
     match broker
         .records
         .catalog

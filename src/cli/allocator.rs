@@ -3,8 +3,8 @@
 //! mimalloc keeps freed memory for a second, which is faster. Under a load of large bodies that is some hundred
 //! megabytes. It reads its settings from the environment before `main`, so the program starts itself again to set one.
 
-use crate::base::container;
 use std::os::unix::process::CommandExt as _;
+use tertulia_base::container;
 
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
 /// Under a memory limit below this many bytes, memory counts for more than speed.

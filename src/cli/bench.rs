@@ -2,13 +2,6 @@
 
 use super::secrets::secret_in;
 use super::{Ends, FAILURE, USAGE, serve::print};
-use crate::base::limits;
-use crate::base::names::QueueName;
-use crate::base::rng::SystemRng;
-use crate::base::seams::{Spawn as _, SystemNet, SystemSpawn};
-use crate::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
-use crate::bench::{BenchLogin, BenchParts, Plan, run};
-use crate::client::Endpoint;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
@@ -17,6 +10,13 @@ use std::io::{BufWriter, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_base::names::QueueName;
+use tertulia_base::rng::SystemRng;
+use tertulia_base::seams::{Spawn as _, SystemNet, SystemSpawn};
+use tertulia_client::Endpoint;
+use tertulia_client::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
+use tertulia_client::bench::{BenchLogin, BenchParts, Plan, run};
 use tokio::sync::mpsc;
 
 const PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";

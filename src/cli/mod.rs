@@ -1,4 +1,4 @@
-//! Layer 9: the command line.
+//! The command line.
 //!
 //! Knows: verbs, flags, exit codes, what a person is told.
 //! Must not know: how anything works inside.
@@ -13,12 +13,12 @@ mod secrets;
 mod serve;
 mod systemd;
 
-use crate::config::Overrides;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use tertulia_node::config::Overrides;
 
 /// Something failed.
 pub const FAILURE: u8 = 1;
@@ -147,7 +147,7 @@ pub fn run() -> u8 {
         None => serve::serve(&cli.serve),
         Some(Verb::Serve(flags)) => serve::serve(&flags),
         Some(Verb::Openapi { yaml }) => {
-            serve::print(if yaml { crate::api::spec::yaml() } else { crate::api::spec::json() })
+            serve::print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
         }
         Some(Verb::Ca(flags)) => serve::ca(&flags),
         Some(Verb::Compact(flags)) => serve::compact(&flags),
@@ -162,7 +162,7 @@ pub fn run() -> u8 {
         Err(Ends { code, error }) if is_broken_pipe(&error) => (code, String::new()),
         Err(Ends { code, error }) => (code, format!("tertulia: {error:#}\n")),
     };
-    crate::telemetry::end_log(&last_words);
+    tertulia_node::telemetry::end_log(&last_words);
     code
 }
 

@@ -1,17 +1,17 @@
 //! `tertulia cluster recover`: makes one member's copy a cluster of its own.
 
 use super::{Ends, FAILURE, FOLDER, ServeFlags, serve};
-use crate::config::Settings;
-use crate::node::folder;
-use crate::node::merging::{self, NamedStore, TakenIn};
-use crate::node::recovery::{NotRecovered, Survey, SurvivingCopy};
-use crate::node::{Parts, StartError};
-use crate::store::FileDisk;
 use anyhow::anyhow;
 use clap::Args;
 use std::io::{BufRead as _, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tertulia_node::config::Settings;
+use tertulia_node::folder;
+use tertulia_node::merging::{self, NamedStore, TakenIn};
+use tertulia_node::recovery::{NotRecovered, Survey, SurvivingCopy};
+use tertulia_node::{Parts, StartError};
+use tertulia_store::FileDisk;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

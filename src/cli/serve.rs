@@ -1,14 +1,6 @@
 //! `tertulia serve`: from settings to a running node, and down again.
 
 use super::{CONFIGURATION, Ends, FAILURE, FOLDER, ServeFlags, bench, remote, systemd};
-use crate::api::Readiness;
-use crate::base::rng::SystemRng;
-use crate::base::seams::{Clock as _, Spawn as _, SystemSpawn};
-use crate::config::{self, LogFormat, SECRET_VARIABLE, Settings, StoreSettings};
-use crate::node::{Node, Parts, StartError, folder, uncertified};
-use crate::security::{ClientCa, ClusterSecret, Keys};
-use crate::store::{FileDisk, LockedOrIo, Store};
-use crate::telemetry::{self, Lines};
 use anyhow::{Context as _, anyhow};
 use rustix::process::{Resource, Rlimit};
 use std::ffi::OsStr;
@@ -18,6 +10,15 @@ use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::rng::SystemRng;
+use tertulia_base::seams::{Clock as _, Spawn as _, SystemSpawn};
+use tertulia_node::config::{self, LogFormat, SECRET_VARIABLE, Settings};
+use tertulia_node::telemetry::{self, Lines};
+use tertulia_node::{Node, Parts, StartError, folder, uncertified};
+use tertulia_security::{ClientCa, ClusterSecret, Keys};
+use tertulia_store::StoreSettings;
+use tertulia_store::{FileDisk, LockedOrIo, Store};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
@@ -122,7 +123,7 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), Ends> {
 }
 
 fn check_machine() -> Result<(), Ends> {
-    let now_ms = crate::base::clock::SystemClock.wall_ms();
+    let now_ms = tertulia_base::clock::SystemClock.wall_ms();
     if now_ms < BUILD_YEAR_MS {
         let error = anyhow!("the machine's clock is before this release was built; set it right");
         return Err(Ends::with(FAILURE, error));
@@ -286,7 +287,7 @@ async fn unless_told_again<T>(
 /// over: as a node that is new to the cluster [R4, F14]. Returns only when that fails.
 fn begin_anew(settings: &Settings, why: &StartError) -> Ends {
     let aside =
-        match folder::set_aside(&settings.data_dir, crate::base::clock::SystemClock.wall_ms()) {
+        match folder::set_aside(&settings.data_dir, tertulia_base::clock::SystemClock.wall_ms()) {
             Ok(aside) => aside,
             Err(error) => return Ends::with(FOLDER, error),
         };

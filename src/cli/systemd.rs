@@ -2,11 +2,11 @@
 //!
 //! The protocol is one datagram of text; its manual asks programs to send that themselves.
 
-use crate::api::Readiness;
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use tertulia_api::Readiness;
 use tokio::sync::watch;
 
 /// Reports each change of the node's readiness, if the process was started by a service manager that listens.

@@ -3,8 +3,6 @@
 use super::CONNECT_TIME;
 use super::answer::{ClientAnswer, Failure, NoConnection};
 use super::endpoint::Endpoint;
-use crate::base::limits;
-use crate::base::seams::{Net, Spawn};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
@@ -17,6 +15,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_base::seams::{Net, Spawn};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 

@@ -3,16 +3,16 @@
 use super::rows;
 use super::version_floor::Floors;
 use super::wire::Version;
-use crate::base::limits::PULL_RECORDS_BYTES_MAX;
-use crate::base::seams::Spawn;
-use crate::protocol::record::{RecordKey, RecordState};
-use crate::protocol::register::{Accepted, Acceptor, Ballot, Floor};
-use crate::store::{Corrupt, NoRoom, ReadError, RowOp, Store, Table, Ticket, WriteClass};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tertulia_base::limits::PULL_RECORDS_BYTES_MAX;
+use tertulia_base::seams::Spawn;
+use tertulia_protocol::record::{RecordKey, RecordState};
+use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
+use tertulia_store::{Corrupt, NoRoom, ReadError, RowOp, Store, Table, Ticket, WriteClass};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -387,14 +387,14 @@ impl Acceptors {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::ids::{Generation, SubscriptionId};
-    use crate::base::seams::SystemSpawn;
-    use crate::protocol::record::{Filter, Kind, Record, Value};
-    use crate::protocol::stream::SubscriptionSet;
+    use tertulia_base::ids::{Generation, SubscriptionId};
+    use tertulia_base::seams::SystemSpawn;
+    use tertulia_protocol::record::{Filter, Kind, Record, Value};
+    use tertulia_protocol::stream::SubscriptionSet;
 
     async fn with_large_records(count: u8) -> Arc<Acceptors> {
         let acceptors =
-            Acceptors::new(crate::store::scratch(), Arc::new(SystemSpawn), Arc::default());
+            Acceptors::new(tertulia_store::scratch(), Arc::new(SystemSpawn), Arc::default());
         for n in 0..count {
             let filter = Filter { routing_key: Some("a".repeat(400 << 10)), ..Filter::default() };
             let filters = BTreeMap::from([(SubscriptionId([n; 16]), filter)]);

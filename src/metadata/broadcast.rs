@@ -4,20 +4,20 @@ use super::homes::Homes;
 use super::index::is_long_over;
 use super::registers::ChangeError;
 use super::wire::{Named, Question, RegisterReply, Version};
-use crate::base::clock::Clock;
-use crate::base::ids::NodeId;
-use crate::base::limits::{
-    COMPARE_RECORDS_PERIOD, NEWS_PERIOD, PULL_RECORDS_MAX, RECORDS_APART_TIME, REGISTER_CALL_TIME,
-    REVOKE_TIME, SPREAD_TIME,
-};
-use crate::base::rules::{Rule, rule_on};
-use crate::protocol::quorum::reached;
-use crate::protocol::record::{Record, RecordKey};
-use crate::telemetry::roster::Worker;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tertulia_base::clock::Clock;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::{
+    COMPARE_RECORDS_PERIOD, NEWS_PERIOD, PULL_RECORDS_MAX, RECORDS_APART_TIME, REGISTER_CALL_TIME,
+    REVOKE_TIME, SPREAD_TIME,
+};
+use tertulia_base::roster::Worker;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::quorum::reached;
+use tertulia_protocol::record::{Record, RecordKey};
 use tokio::time::Instant;
 
 /// Whether all records are compared with those of a member when it is asked for its changes.

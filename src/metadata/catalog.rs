@@ -7,16 +7,16 @@ use super::recovering::each_row;
 use super::registers::RegistersOpenError;
 use super::rows;
 use super::wire::Version;
-use crate::base::ids::{Generation, UserId};
-use crate::base::limits::{SWEEP_BATCH_MAX, TOMBSTONE_MS};
-use crate::base::names::{QueueName, SubscriptionName, TopicName, UserName};
-use crate::crdt::versioned::Versioned;
-use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Value};
-use crate::store::{ReadError, ScannedRow, Table};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::limits::{SWEEP_BATCH_MAX, TOMBSTONE_MS};
+use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
+use tertulia_protocol::crdt::versioned::Versioned;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
+use tertulia_store::{ReadError, ScannedRow, Table};
 use tokio::sync::{Notify, watch};
 
 /// Reads rows of a table in the order of their keys, at most so many.
@@ -54,7 +54,7 @@ impl Catalog {
     /// [`RegistersOpenError`] when the rows cannot be read, or when the row of the layout is damaged: the node must
     /// not go by an earlier layout.
     ///
-    /// [`Store::scan`]: crate::store::Store::scan
+    /// [`Store::scan`]: tertulia_store::Store::scan
     pub fn open(scan: impl Scan) -> Result<Arc<Self>, RegistersOpenError> {
         let mut catalog = Self::new();
         let (mut damaged, mut taken) = (Vec::new(), Ok(()));

@@ -1,9 +1,9 @@
 //! The records that changed at this node since it started, in order: other nodes ask only for what is new.
 
-use crate::base::limits::FEED_CHANGES_MAX;
-use crate::protocol::record::RecordKey;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use tertulia_base::limits::FEED_CHANGES_MAX;
+use tertulia_protocol::record::RecordKey;
 
 /// The log of recent changes. Differences older than the log are found by comparing digests.
 pub(super) struct Feed {
@@ -64,7 +64,7 @@ impl Feed {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::protocol::record::Kind;
+    use tertulia_protocol::record::Kind;
 
     fn key(n: usize) -> RecordKey {
         RecordKey::new(Kind::Queue, format!("q{n}"))

@@ -2,9 +2,9 @@
 //! Updated with each change, as a node that comes back asks for one bucket after another.
 
 use super::rows::row_key;
-use crate::protocol::record::RecordKey;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
+use tertulia_protocol::record::RecordKey;
 
 /// The number of buckets: one per first byte of a name's hash.
 const BUCKETS: usize = 256;
@@ -55,7 +55,7 @@ impl Buckets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::record::Kind;
+    use tertulia_protocol::record::Kind;
 
     #[test]
     fn digests_tell_names_and_versions_whatever_came_before() {

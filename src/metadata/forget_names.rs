@@ -10,15 +10,15 @@ use super::homes::Homes;
 use super::registers::{ChangeError, Registers};
 use super::rows;
 use super::wire::{Freed, Named, Question, RegisterReply, Version};
-use crate::base::ids::{Generation, NodeId};
-use crate::base::limits::{REGISTER_CALL_TIME, SWEEP_BATCH_MAX};
-use crate::protocol::record::{Kind, RecordKey, RecordState};
-use crate::protocol::register::Accepted;
-use crate::store::{RowOp, ScannedKey, Store, Table, WriteClass};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::{Arc, MutexGuard, PoisonError};
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::{REGISTER_CALL_TIME, SWEEP_BATCH_MAX};
+use tertulia_protocol::record::{Kind, RecordKey, RecordState};
+use tertulia_protocol::register::Accepted;
+use tertulia_store::{RowOp, ScannedKey, Store, Table, WriteClass};
 
 /// Registers that are decided again in one round because a home missed that they are free.
 const DECIDED_ANEW_MAX: usize = 16;
@@ -258,12 +258,12 @@ impl Homes {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::ids::{ApiKeyId, UserId};
-    use crate::metadata::Draft;
-    use crate::metadata::testing::{MEMBERS, Nodes, queue};
-    use crate::protocol::record::{ApiKey, Value};
-    use crate::protocol::register::Floor;
+    use crate::Draft;
+    use crate::testing::{MEMBERS, Nodes, queue};
     use futures_util::poll;
+    use tertulia_base::ids::{ApiKeyId, UserId};
+    use tertulia_protocol::record::{ApiKey, Value};
+    use tertulia_protocol::register::Floor;
 
     /// On one thread: what is under way goes on only where this test waits.
     #[tokio::test]

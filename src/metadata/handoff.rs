@@ -5,13 +5,13 @@ use super::broadcast::{Compare, FeedPosition};
 use super::homes::Homes;
 use super::registers::{ChangeError, Registers};
 use super::wire::{Question, RegisterReply};
-use crate::base::ids::NodeId;
-use crate::layout::view::ViewId;
-use crate::protocol::quorum;
-use crate::protocol::record::{Kind, RecordKey};
-use crate::protocol::register::Acceptor;
 use futures_util::stream::{self, StreamExt as _};
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::layout::view::ViewId;
+use tertulia_protocol::quorum;
+use tertulia_protocol::record::{Kind, RecordKey};
+use tertulia_protocol::register::Acceptor;
 
 /// Queues and topics that a home confirms at the same time before it hands them over.
 const CONFIRMED_AT_ONCE: usize = 32;
@@ -145,12 +145,12 @@ impl Homes {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::ids::Generation;
-    use crate::layout::changes::LayoutOrder;
-    use crate::metadata::Draft;
-    use crate::metadata::testing::{MEMBERS, Nodes, queue};
-    use crate::protocol::record::{Record, RecordState, Value};
-    use crate::protocol::register::{Accepted, Ballot, Floor};
+    use crate::Draft;
+    use crate::testing::{MEMBERS, Nodes, queue};
+    use tertulia_base::ids::Generation;
+    use tertulia_protocol::layout::changes::LayoutOrder;
+    use tertulia_protocol::record::{Record, RecordState, Value};
+    use tertulia_protocol::register::{Accepted, Ballot, Floor};
 
     /// Two members, of which the first has accepted a queue's record and is about to leave.
     struct Leaving {

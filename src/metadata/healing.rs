@@ -9,12 +9,12 @@
 use super::homes::Homes;
 use super::proposer::Round;
 use super::registers::Registers;
-use crate::base::limits::{REGISTER_CALL_TIME, REGISTER_TIME};
-use crate::protocol::quorum::covers;
-use crate::protocol::record::RecordKey;
-use crate::protocol::register::{Accepted, Acceptor, Ballot};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::limits::{REGISTER_CALL_TIME, REGISTER_TIME};
+use tertulia_protocol::quorum::covers;
+use tertulia_protocol::record::RecordKey;
+use tertulia_protocol::register::{Accepted, Acceptor, Ballot};
 
 /// After so long each proposer has given up that had a promise of this home before the damage was noticed.
 const PROPOSALS_OVER: Duration =
@@ -64,10 +64,10 @@ impl Homes {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::ids::NodeId;
-    use crate::metadata::rows;
-    use crate::metadata::testing::{MEMBERS, Nodes, queue, registers_alone};
-    use crate::store::{RowOp, Store, Table, WriteClass};
+    use crate::rows;
+    use crate::testing::{MEMBERS, Nodes, queue, registers_alone};
+    use tertulia_base::ids::NodeId;
+    use tertulia_store::{RowOp, Store, Table, WriteClass};
 
     async fn damage(store: &Store, key: &RecordKey) {
         let (table, key, bytes) = (Table::Acceptors, rows::row_key(key), vec![0xff; 3]);
@@ -108,7 +108,7 @@ mod tests {
 
     #[tokio::test]
     async fn r8_the_only_home_goes_on_with_what_it_knows_to_be_decided() {
-        let store = crate::store::scratch();
+        let store = tertulia_store::scratch();
         let alone = registers_alone(NodeId(1), store.clone());
         let (key, draft) = queue("q");
         alone.change(key.clone(), 0, draft.clone()).await.unwrap();

@@ -2,13 +2,13 @@
 //! (`apply`), so that none can disagree with them.
 
 use super::digests::Buckets;
-use crate::base::ids::{Generation, UserId};
-use crate::base::limits::TOMBSTONE_MS;
-use crate::base::names::{QueueName, TopicName, UserName};
-use crate::crdt::versioned::{Clash, Versioned};
-use crate::protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Subscription, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::limits::TOMBSTONE_MS;
+use tertulia_base::names::{QueueName, TopicName, UserName};
+use tertulia_protocol::crdt::versioned::{Clash, Versioned};
+use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Subscription, Value};
 
 /// Keys by user, then by creation time: the oldest first.
 pub(super) type ByUser = BTreeMap<UserId, BTreeSet<(u64, RecordKey)>>;

@@ -1,18 +1,18 @@
 //! A lock per record: changes at one node run one after the other, so that they do not outbid each other.
 
-use crate::protocol::record::RecordKey;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_protocol::record::RecordKey;
 use tokio::sync::Notify;
 
 /// The records that are being changed at this node.
 #[derive(Default)]
-pub(crate) struct KeyLocks {
+pub struct KeyLocks {
     taken: Mutex<BTreeMap<RecordKey, Arc<Notify>>>,
 }
 
 /// The lock on one record; released when this is dropped.
-pub(crate) struct KeyLock<'a> {
+pub struct KeyLock<'a> {
     turns: &'a KeyLocks,
     key: RecordKey,
 }
@@ -20,7 +20,7 @@ pub(crate) struct KeyLock<'a> {
 impl KeyLocks {
     /// Waits until no other change of the record runs at this node. The wait has no deadline of its own:
     /// each change has one, and so has the request that waits.
-    pub(crate) async fn take(&self, key: &RecordKey) -> KeyLock<'_> {
+    pub async fn take(&self, key: &RecordKey) -> KeyLock<'_> {
         loop {
             let over = {
                 let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
@@ -50,8 +50,8 @@ impl Drop for KeyLock<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::record::Kind;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use tertulia_protocol::record::Kind;
 
     #[tokio::test]
     async fn one_at_a_time_and_everybody_in_the_end() {

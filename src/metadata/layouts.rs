@@ -7,15 +7,15 @@
 
 use super::catalog::Catalog;
 use super::registers::{ChangeError, Registers, RegistersOpenError};
-use crate::base::ids::NodeId;
-use crate::layout::members::Layout;
-use crate::layout::placement::Placement;
-use crate::layout::seats::Seats;
-use crate::layout::view::{View, ViewId};
-use crate::protocol::record::{Kind, Record, RecordKey, Value};
-use crate::store::{RowOp, Store, Table, WriteClass};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::layout::placement::Placement;
+use tertulia_protocol::layout::seats::Seats;
+use tertulia_protocol::layout::view::{View, ViewId};
+use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
+use tertulia_store::{RowOp, Store, Table, WriteClass};
 use tokio::sync::watch;
 
 /// The row of [`Table::Node`] with the last version in which this node has copied all it had to.

@@ -6,10 +6,10 @@ use super::layouts::Layouts;
 use super::registers::ChangeError;
 use super::rows::put;
 use super::wire::{Named, Version};
-use crate::protocol::record::{Kind, RecordKey};
-use crate::store::{RowOp, Store, Ticket, WriteClass};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_protocol::record::{Kind, RecordKey};
+use tertulia_store::{RowOp, Store, Ticket, WriteClass};
 
 /// The learner of this node.
 pub(super) struct Learning {

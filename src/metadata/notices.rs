@@ -2,7 +2,7 @@
 
 use super::registers::Registers;
 use super::wire::Question;
-use crate::base::limits::REGISTER_CALL_TIME;
+use tertulia_base::limits::REGISTER_CALL_TIME;
 
 /// Is called with each notice of another member.
 pub(super) type RecordListener = Box<dyn Fn(&[u8]) + Send + Sync>;

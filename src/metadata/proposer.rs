@@ -4,19 +4,19 @@ use super::homes::{Homes, HomesParts};
 use super::index::is_single_use;
 use super::registers::{ChangeError, class_of};
 use super::wire::{Question, RegisterReply};
-use crate::base::ids::NodeId;
-use crate::base::limits::REGISTER_TIME;
-use crate::base::rules::{Rule, rule_on};
-use crate::layout::view::View;
-use crate::membership::full_disks;
-use crate::protocol::quorum::reached;
-use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Value};
-use crate::protocol::register::{Accepted, Ballot, Move, first_move, latest, next_move};
-use crate::store::WriteClass;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::REGISTER_TIME;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_net::membership::full_disks;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::quorum::reached;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
+use tertulia_protocol::register::{Accepted, Ballot, Move, first_move, latest, next_move};
+use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
 /// Back-off between two rounds, in ms: the first pause and the longest. Each is shortened at random.
@@ -392,10 +392,10 @@ impl Homes {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::ids::Generation;
-    use crate::layout::changes::LayoutOrder;
-    use crate::metadata::testing::{MEMBERS, Nodes, queue};
+    use crate::testing::{MEMBERS, Nodes, queue};
     use futures_util::FutureExt as _;
+    use tertulia_base::ids::Generation;
+    use tertulia_protocol::layout::changes::LayoutOrder;
 
     /// Both homes are needed, and one of them has the next layout first.
     #[tokio::test]

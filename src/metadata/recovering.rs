@@ -5,15 +5,15 @@ use super::catalog::{Catalog, Scan};
 use super::registers::RegistersOpenError;
 use super::rows;
 use super::version_floor;
-use crate::base::ids::Generation;
-use crate::layout::seats::Seats;
-use crate::protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
-use crate::protocol::register::{Accepted, Acceptor, Ballot, Floor};
-use crate::store::{ReadError, Row, RowOp, Table};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tertulia_base::ids::Generation;
+use tertulia_protocol::layout::seats::Seats;
+use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
+use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
+use tertulia_store::{ReadError, Row, RowOp, Table};
 
 /// By how much versions rise. The homes that are gone may have decided later versions than this home knows,
 /// and what clients remember of those must match nothing new.
@@ -236,14 +236,14 @@ pub(super) fn each_row(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::ids::{NodeId, SubscriptionId};
-    use crate::layout::members::Layout;
-    use crate::metadata::Catalog;
-    use crate::metadata::rows::put as decided;
-    use crate::metadata::testing::queue;
-    use crate::protocol::record::Filter;
-    use crate::protocol::stream::SubscriptionSet;
-    use crate::store::{Corrupt, Store, WriteClass};
+    use crate::Catalog;
+    use crate::rows::put as decided;
+    use crate::testing::queue;
+    use tertulia_base::ids::{NodeId, SubscriptionId};
+    use tertulia_protocol::layout::members::Layout;
+    use tertulia_protocol::record::Filter;
+    use tertulia_protocol::stream::SubscriptionSet;
+    use tertulia_store::{Corrupt, Store, WriteClass};
 
     fn record(version: u64, value: Value) -> Record {
         Record { generation: Generation([7; 16]), version, state: RecordState::Live, value }
@@ -262,7 +262,7 @@ mod tests {
 
     #[tokio::test]
     async fn f8_what_one_home_has_goes_on_above_all_versions_there_may_have_been() {
-        let store = crate::store::scratch();
+        let store = tertulia_store::scratch();
         let (orders, draft) = queue("orders");
         let (only_accepted, _) = queue("late");
         let session = RecordKey::new(Kind::Session, [1; 32]);
@@ -322,7 +322,7 @@ mod tests {
     /// A single node restores it from its acceptor; in a cluster the other members send it again.
     #[tokio::test]
     async fn r8_a_damaged_record_is_left_out_and_comes_back_from_what_was_accepted() {
-        let store = crate::store::scratch();
+        let store = tertulia_store::scratch();
         let (orders, draft) = queue("orders");
         let (other, _) = queue("other");
         let record = record(4, draft.value);

@@ -9,16 +9,16 @@ use super::homes::{Homes, HomesParts};
 use super::index::is_single_use;
 use super::proposer::Decided;
 use super::server;
-use crate::base::ids::Generation;
-use crate::base::rules::{Rule, rule_on};
-use crate::protocol::record::{
-    Ending, Grant, Grantee, Kind, Record, RecordKey, RecordState, Value,
-};
-use crate::rpc::Handler;
-use crate::store::{ReadError, WriteClass};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::Generation;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_net::rpc::Handler;
+use tertulia_protocol::record::{
+    Ending, Grant, Grantee, Kind, Record, RecordKey, RecordState, Value,
+};
+use tertulia_store::{ReadError, WriteClass};
 
 /// What a change makes of a record; its version follows from the one it replaces.
 #[derive(Clone, Debug)]

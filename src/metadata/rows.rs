@@ -3,9 +3,9 @@
 
 use super::catalog::Scan;
 use super::registers::RegistersOpenError;
-use crate::protocol::record::{Kind, Record, RecordKey};
-use crate::store::{Row, RowOp, Table};
 use std::ops::Bound;
+use tertulia_protocol::record::{Kind, Record, RecordKey};
+use tertulia_store::{Row, RowOp, Table};
 
 /// The only format so far.
 pub(super) const FORMAT: u8 = 1;
@@ -96,13 +96,13 @@ pub(super) fn decode(kind: Kind, row: &Row) -> Result<Record, RegistersOpenError
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::ids::{ApiKeyId, Generation, NodeId, SessionId, SubscriptionId, UserId};
-    use crate::base::names::Zone;
-    use crate::layout::changes::{ChangePhase, LayoutOrder, LayoutTransition};
-    use crate::layout::seats::{Seat, Seats};
-    use crate::protocol::record::*;
-    use crate::protocol::stream::SubscriptionSet;
     use std::collections::{BTreeMap, BTreeSet};
+    use tertulia_base::ids::{ApiKeyId, Generation, NodeId, SessionId, SubscriptionId, UserId};
+    use tertulia_base::names::Zone;
+    use tertulia_protocol::layout::changes::{ChangePhase, LayoutOrder, LayoutTransition};
+    use tertulia_protocol::layout::seats::{Seat, Seats};
+    use tertulia_protocol::record::*;
+    use tertulia_protocol::stream::SubscriptionSet;
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -162,7 +162,7 @@ mod tests {
         };
         Value::Queue(Queue {
             owner: UserId([2; 16]),
-            config: crate::protocol::record::tests::config(3),
+            config: tertulia_protocol::record::tests::config(3),
             ending: Ending::Drain,
             data_key: vec![9, 8, 7],
             grants: BTreeMap::from([

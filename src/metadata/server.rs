@@ -2,15 +2,15 @@
 
 use super::homes::Homes;
 use super::wire::{Named, Question, RegisterReply};
-use crate::base::limits::{NEWS_MAX, PULL_RECORDS_BYTES_MAX, PULL_RECORDS_MAX};
-use crate::layout::view::ViewId;
-use crate::protocol::record::{Record, RecordKey};
-use crate::protocol::register::Ballot;
-use crate::rpc::Handler;
-use crate::store::WriteClass;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tertulia_base::limits::{NEWS_MAX, PULL_RECORDS_BYTES_MAX, PULL_RECORDS_MAX};
+use tertulia_net::rpc::Handler;
+use tertulia_protocol::layout::view::ViewId;
+use tertulia_protocol::record::{Record, RecordKey};
+use tertulia_protocol::register::Ballot;
+use tertulia_store::WriteClass;
 
 /// The handler of the calls in which other nodes ask about records.
 pub(super) fn handler(homes: Arc<Homes>) -> Handler {

@@ -6,10 +6,10 @@ use super::homes::Homes;
 use super::proposer::{Decided, Proposal, outcome};
 use super::registers::{ChangeError, class_of};
 use super::rows::put;
-use crate::protocol::record::{Record, RecordKey};
-use crate::protocol::register::{Ballot, Outbid};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tertulia_protocol::record::{Record, RecordKey};
+use tertulia_protocol::register::{Ballot, Outbid};
 
 /// Why nothing was written.
 enum Not {

@@ -3,26 +3,26 @@
 #![allow(clippy::unwrap_used)]
 use super::wire::Question;
 use super::{Catalog, Draft, HomesParts, Layouts, RECORDS_CALL, Registers, RegistersOpenError};
-use crate::base::clock::SystemClock;
-use crate::base::cluster_clock::ClusterClock;
-use crate::base::ids::{Boot, Generation, NodeId, UserId};
-use crate::base::rng::SystemRng;
-use crate::base::seams::SystemSpawn;
-use crate::layout::members::Layout;
-use crate::membership::{Ailments, Member, Members};
-use crate::protocol::record::{self, Ending, Kind, Queue, RecordKey, RecordState, Value};
-use crate::rpc::{Callers, CallingNode, Class, Handler, RpcError};
-use crate::store::Store;
-use crate::telemetry::roster::Roster;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tertulia_base::clock::SystemClock;
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::ids::{Boot, Generation, NodeId, UserId};
+use tertulia_base::rng::SystemRng;
+use tertulia_base::roster::Roster;
+use tertulia_base::seams::SystemSpawn;
+use tertulia_net::membership::{Ailments, Member, Members};
+use tertulia_net::rpc::{Callers, CallingNode, Class, Handler, RpcError};
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::record::{self, Ending, Kind, Queue, RecordKey, RecordState, Value};
+use tertulia_store::Store;
 use tokio::sync::watch;
 
 /// The members of the cluster. Others may be started, too.
-pub(crate) const MEMBERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
+pub const MEMBERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
 /// The nodes that answer, and those that are told of no decided records.
 #[derive(Default)]
@@ -73,20 +73,20 @@ impl CallingNode for Direct {
 
 /// The nodes of one test.
 #[derive(Default)]
-pub(crate) struct Nodes {
+pub struct Nodes {
     answering: Arc<Mutex<Answering>>,
     gossip: watch::Sender<Members>,
 }
 
 impl Nodes {
     /// Starts a node that knows nothing.
-    pub(crate) fn start(&self, node: NodeId) -> Arc<Registers> {
+    pub fn start(&self, node: NodeId) -> Arc<Registers> {
         self.start_on_disk(node).1
     }
 
     /// Starts a node and returns its store, too.
-    pub(crate) fn start_on_disk(&self, node: NodeId) -> (Store, Arc<Registers>) {
-        let store = crate::store::scratch();
+    pub fn start_on_disk(&self, node: NodeId) -> (Store, Arc<Registers>) {
+        let store = tertulia_store::scratch();
         let layout = Layout::first(MEMBERS.into_iter().collect());
         let answering = self.answering.clone();
         let registers = open(
@@ -104,23 +104,23 @@ impl Nodes {
     }
 
     /// A node does not answer any more.
-    pub(crate) fn stop(&self, node: NodeId) {
+    pub fn stop(&self, node: NodeId) {
         self.answering.lock().unwrap().handlers.remove(&node);
     }
 
     /// A node does not answer any more, and the other nodes have noticed.
-    pub(crate) fn lose(&self, node: NodeId) {
+    pub fn lose(&self, node: NodeId) {
         self.stop(node);
         self.answering.lock().unwrap().lost.insert(node);
     }
 
     /// A node votes, but is told of no decided records.
-    pub(crate) fn keep_news_from(&self, node: NodeId) {
+    pub fn keep_news_from(&self, node: NodeId) {
         self.answering.lock().unwrap().deaf.insert(node);
     }
 
     /// Gossip says that this node's records have this digest.
-    pub(crate) fn tell(&self, node: NodeId, records: u64) {
+    pub fn tell(&self, node: NodeId, records: u64) {
         let member = Member {
             boot: Boot(1),
             rpc: None,
@@ -159,7 +159,7 @@ fn open(
 }
 
 /// The registers of a node that is the only member of its cluster.
-pub(crate) fn try_registers_alone(
+pub fn try_registers_alone(
     node: NodeId,
     store: Store,
 ) -> Result<Arc<Registers>, RegistersOpenError> {
@@ -169,12 +169,12 @@ pub(crate) fn try_registers_alone(
 }
 
 /// The registers of a single node, on a store that can be read.
-pub(crate) fn registers_alone(node: NodeId, store: Store) -> Arc<Registers> {
+pub fn registers_alone(node: NodeId, store: Store) -> Arc<Registers> {
     try_registers_alone(node, store).unwrap()
 }
 
 /// A new queue of this name.
-pub(crate) fn queue(name: &str) -> (RecordKey, Draft) {
+pub fn queue(name: &str) -> (RecordKey, Draft) {
     let (created_ms, updated_ms) = (1_800_000_000_000, 1_800_000_000_000);
     let (owner, ending, grants) = (UserId([1; 16]), Ending::No, BTreeMap::new());
     // As long as a wrapped key.

@@ -2,10 +2,10 @@
 //! version and the greatest ballot that any of them had.
 
 use super::registers::RegistersOpenError;
-use crate::protocol::record::Kind;
-use crate::protocol::register::Floor;
-use crate::store::{Row, RowOp, Store, Table};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use tertulia_protocol::record::Kind;
+use tertulia_protocol::register::Floor;
+use tertulia_store::{Row, RowOp, Store, Table};
 
 /// The row of [`Table::Node`] that holds the floor.
 pub(super) const KEY: &[u8] = b"names-floor";

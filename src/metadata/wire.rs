@@ -1,11 +1,11 @@
 //! Questions and answers between nodes about records. Encoded as postcard: variants are only appended.
 
-use crate::base::ids::NodeId;
-use crate::layout::view::ViewId;
-use crate::protocol::record::{Record, RecordKey};
-use crate::protocol::register::{Accepted, Acceptor, Ballot, Floor};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::layout::view::ViewId;
+use tertulia_protocol::record::{Record, RecordKey};
+use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
 
 /// The RPC kind of questions about records.
 pub const RECORDS_CALL: u16 = 4;
@@ -100,10 +100,10 @@ pub(super) enum RegisterReply {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::sizes::pin;
-    use crate::metadata::Draft;
-    use crate::metadata::testing::queue;
-    use crate::protocol::record::Kind;
+    use crate::Draft;
+    use crate::testing::queue;
+    use tertulia_base::sizes::pin;
+    use tertulia_protocol::record::Kind;
 
     /// A member that compares everything asks for 256 digests, and for all versions where they differ.
     #[test]

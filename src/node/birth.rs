@@ -6,16 +6,18 @@ use super::ports::Reach;
 use super::running::Born;
 use super::seeds::Seeds;
 use super::start_error::StartError;
-use crate::api::Readiness;
-use crate::base::limits;
-use crate::base::seams::Rng;
-use crate::layout::birth::{Birth, BirthReport, BirthState, BirthStep, Company, Obstacle};
-use crate::layout::members::Layout;
-use crate::rpc::{Doors, Handler};
-use crate::store::{Store, WriteClass};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::limits;
+use tertulia_base::seams::Rng;
+use tertulia_net::rpc::{Doors, Handler};
+use tertulia_protocol::layout::birth::{
+    Birth, BirthReport, BirthState, BirthStep, Company, Obstacle,
+};
+use tertulia_protocol::layout::members::Layout;
+use tertulia_store::{Store, WriteClass};
 use tokio::sync::watch;
 
 /// The kind of call by which a node asks another how far it has come. Kinds from 100 on are for nodes that

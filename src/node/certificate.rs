@@ -2,16 +2,16 @@
 //! operator's files hold when they change, and issues another before the one it issued is old.
 
 use super::parts::Parts;
-use crate::base::seams::{Clock, Rng, Spawn, blocking};
 use crate::config::{CertificateFiles, Settings};
-use crate::security::{Certificate, ClientCa, Keys, ShownCertificate, TlsError, server_config};
-use crate::telemetry::roster::Worker;
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::roster::Worker;
+use tertulia_base::seams::{Clock, Rng, Spawn, blocking};
+use tertulia_security::{Certificate, ClientCa, Keys, ShownCertificate, TlsError, server_config};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::sync::{mpsc, oneshot};

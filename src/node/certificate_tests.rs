@@ -3,11 +3,11 @@
 
 use super::super::Node;
 use super::*;
-use crate::security::ClusterSecret;
-use crate::store::FileDisk;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use std::sync::atomic::{AtomicU64, Ordering};
+use tertulia_security::ClusterSecret;
+use tertulia_store::FileDisk;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;

@@ -1,12 +1,12 @@
 //! The data folder: made with care, accepted if empty or ours, never tidied.
 
-use crate::base::rng::Rng;
-use crate::security::ClusterSecret;
-use crate::store::{FileDisk, is_lack_of_room};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use tertulia_base::rng::Rng;
+use tertulia_security::ClusterSecret;
+use tertulia_store::{FileDisk, is_lack_of_room};
 use zeroize::Zeroizing;
 
 /// The store's own folder within the data folder.
@@ -219,7 +219,7 @@ fn parse(text: &str, from: &Path) -> Result<ClusterSecret, FolderError> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
+    use tertulia_base::rng::SystemRng;
 
     #[test]
     fn an_empty_or_missing_folder_is_taken_a_foreign_one_is_not() {

@@ -1,14 +1,14 @@
 //! What a data directory remembers of its node: its id, and how far it came.
 
-use crate::base::clock::ServiceStamp;
-use crate::base::hlc::Hlc;
-use crate::base::ids::{Boot, NodeId};
-use crate::layout::birth::BirthState;
-use crate::layout::starts::{NodeStart, Starts};
-use crate::store::{Row, RowOp, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use tertulia_base::clock::ServiceStamp;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_protocol::layout::birth::BirthState;
+use tertulia_protocol::layout::starts::{NodeStart, Starts};
+use tertulia_store::{Row, RowOp, Table};
 
 const TAG: u8 = 1;
 const IDENTITY: &[u8] = b"identity";

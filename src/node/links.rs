@@ -11,28 +11,28 @@ use super::seeds::{Addresses, Seeds};
 use super::start_error::StartError;
 use super::starts::{MemberMemory, STARTS_CALL};
 use super::wiring;
-use crate::api::Readiness;
-use crate::base::ids::{Boot, NodeId};
-use crate::base::seams::{Rng, Spawn};
 use crate::config::Settings;
-use crate::layout::birth::{BirthReport, BirthState};
-use crate::layout::members::Layout;
-use crate::membership::{Ailments, Member, MembershipParts};
-use crate::metadata::{Catalog, Layouts, RECORDS_CALL};
-use crate::replication::Replication;
-use crate::replication::operations::wire::FORWARD_CALL;
-use crate::replication::quorum::peers::REPAIR_CALL;
-use crate::replication::server::{forward_handler, repair_handler, replica_handlers};
-use crate::rpc::{
-    Callers, Dialer, Doors, Handler, LinkParts, Myself, NO_CLUSTER, PeerLink, Whereabouts,
-};
-use crate::security::{DatagramSealer, Keys, PeerTls};
-use crate::store::{Store, Table, WriteClass};
-use crate::telemetry::roster::Roster;
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tertulia_api::Readiness;
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::roster::Roster;
+use tertulia_base::seams::{Rng, Spawn};
+use tertulia_metadata::{Catalog, Layouts, RECORDS_CALL};
+use tertulia_net::membership::{Ailments, Member, MembershipParts};
+use tertulia_net::rpc::{
+    Callers, Dialer, Doors, Handler, LinkParts, Myself, NO_CLUSTER, PeerLink, Whereabouts,
+};
+use tertulia_protocol::layout::birth::{BirthReport, BirthState};
+use tertulia_protocol::layout::members::Layout;
+use tertulia_replication::Replication;
+use tertulia_replication::operations::wire::FORWARD_CALL;
+use tertulia_replication::quorum::peers::REPAIR_CALL;
+use tertulia_replication::server::{forward_handler, repair_handler, replica_handlers};
+use tertulia_security::{DatagramSealer, Keys, PeerTls};
+use tertulia_store::{Store, Table, WriteClass};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

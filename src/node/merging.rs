@@ -11,30 +11,32 @@ use super::identity::{NodeIdentity, Stamp};
 use super::parts::Parts;
 use super::running::Node;
 use super::start_error::StartError;
-use crate::base::clock::ServiceClock;
-use crate::base::hlc::HlcClock;
-use crate::base::ids::{Generation, NodeId};
-use crate::base::limits;
-use crate::base::seams::{Clock, Disk, Spawn};
-use crate::config::{RegistrationPolicy, Settings, StoreSettings};
-use crate::layout::members::Layout;
-use crate::metadata::{Catalog, Draft, Layouts, Registers, recovering};
-use crate::protocol::op::{Reply, Request};
-use crate::protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
-use crate::replication::Replication;
-use crate::replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
-use crate::replication::repair::{RepairAnswer, RepairError};
-use crate::replication::replica::damaged::Damaged;
-use crate::replication::replica::timers::Timers;
-use crate::replication::replica::{Replica, ReplicaParts};
-use crate::security::Keys;
-use crate::store::{OpenStore, Store, StoreOptions, Table};
+use crate::config::Settings;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::clock::ServiceClock;
+use tertulia_base::hlc::HlcClock;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits;
+use tertulia_base::seams::{Clock, Disk, Spawn};
+use tertulia_broker::RegistrationPolicy;
+use tertulia_metadata::{Catalog, Draft, Layouts, Registers, recovering};
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::op::{Reply, Request};
+use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
+use tertulia_replication::Replication;
+use tertulia_replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
+use tertulia_replication::repair::{RepairAnswer, RepairError};
+use tertulia_replication::replica::damaged::Damaged;
+use tertulia_replication::replica::timers::Timers;
+use tertulia_replication::replica::{Replica, ReplicaParts};
+use tertulia_security::Keys;
+use tertulia_store::StoreSettings;
+use tertulia_store::{OpenStore, Store, StoreOptions, Table};
 use tokio::time::Instant;
 
 /// How long subscriptions have to begin, and how often that is looked at.
@@ -394,8 +396,8 @@ async fn take_messages(rooms: &Replication, other: &Other, taken: &mut TakenIn) 
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::metadata::testing::{queue, registers_alone};
-    use crate::store::{FileDisk, scratch, scratch_at, small};
+    use tertulia_metadata::testing::{queue, registers_alone};
+    use tertulia_store::{FileDisk, scratch, scratch_at, small};
 
     /// The records of a copy that has one queue.
     fn copy_with_queue(version: u64, updated_ms: u64) -> [(RecordKey, Arc<Record>); 1] {

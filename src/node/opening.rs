@@ -3,20 +3,20 @@
 use super::identity::NodeIdentity;
 use super::parts::Parts;
 use super::start_error::StartError;
-use crate::api::Readiness;
-use crate::base::ids::NodeId;
-use crate::base::seams::blocking;
 use crate::config::Settings;
-use crate::layout::birth::BirthState;
-use crate::layout::members::Layout;
-use crate::metadata::Catalog;
-use crate::protocol::record::{RecordKey, Value};
-use crate::security::Keys;
-use crate::store::{OpenStore, RowOp, Store, complete};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::ids::NodeId;
+use tertulia_base::seams::blocking;
+use tertulia_metadata::Catalog;
+use tertulia_protocol::layout::birth::BirthState;
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::record::{RecordKey, Value};
+use tertulia_security::Keys;
+use tertulia_store::{OpenStore, RowOp, Store, complete};
 use tokio::time::{Instant, timeout};
 
 /// How often the log says what a start that takes long is doing.

@@ -1,13 +1,13 @@
 //! The seams, bundled: what a node needs of the world.
 
-use crate::api::Readiness;
-use crate::base::clock::SystemClock;
-use crate::base::container;
-use crate::base::memory::MemoryPlan;
-use crate::base::rng::SystemRng;
-use crate::base::seams::{Clock, Disk, Net, Rng, Spawn, SystemNet, SystemSpawn};
-use crate::security::ClusterSecret;
 use std::sync::Arc;
+use tertulia_api::Readiness;
+use tertulia_base::clock::SystemClock;
+use tertulia_base::container;
+use tertulia_base::memory::MemoryPlan;
+use tertulia_base::rng::SystemRng;
+use tertulia_base::seams::{Clock, Disk, Net, Rng, Spawn, SystemNet, SystemSpawn};
+use tertulia_security::ClusterSecret;
 use tokio::sync::watch;
 
 /// scrypt's cost in production: N = 2^15, 32 MiB. With p = 3 OWASP rates that like N = 2^17 with p = 1, which would

@@ -3,14 +3,14 @@
 
 use super::birth::jittered;
 use super::start_error::StartError;
-use crate::base::limits;
-use crate::base::seams::{Datagrams, Listener, Net, Rng, Spawn};
 use crate::config::Settings;
-use crate::membership::{Membership, MembershipParts};
-use crate::rpc::Doors;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use tertulia_base::limits;
+use tertulia_base::seams::{Datagrams, Listener, Net, Rng, Spawn};
+use tertulia_net::membership::{Membership, MembershipParts};
+use tertulia_net::rpc::Doors;
 
 /// The open ports.
 struct Ports {
@@ -164,8 +164,8 @@ async fn address_towards_seeds(net: &dyn Net, settings: &Settings, own: SocketAd
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::seams::SystemNet;
     use std::net::Ipv4Addr;
+    use tertulia_base::seams::SystemNet;
 
     #[test]
     fn others_are_told_an_address_that_reaches_this_node() {

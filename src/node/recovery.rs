@@ -5,22 +5,22 @@ use super::identity::{self, ADDRESSES_KEY, NodeIdentity, STANDING_KEY, STARTS_KE
 use super::parts::Parts;
 use super::seeds::Seeds;
 use super::start_error::StartError;
-use crate::base::ids::NodeId;
 use crate::config::Settings;
-use crate::layout::birth::{BirthReport, BirthState};
-use crate::layout::members::Layout;
-use crate::layout::placement::Placement;
-use crate::layout::seats::{Seat, Seats};
-use crate::metadata::{Catalog, recovering};
-use crate::protocol::record::Kind;
-use crate::rpc::{Dialer, Myself, NO_CLUSTER};
-use crate::security::{Keys, PeerTls};
-use crate::store::{
-    OpenStore, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass, complete,
-};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_metadata::{Catalog, recovering};
+use tertulia_net::rpc::{Dialer, Myself, NO_CLUSTER};
+use tertulia_protocol::layout::birth::{BirthReport, BirthState};
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::layout::placement::Placement;
+use tertulia_protocol::layout::seats::{Seat, Seats};
+use tertulia_protocol::record::Kind;
+use tertulia_security::{Keys, PeerTls};
+use tertulia_store::{
+    OpenStore, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass, complete,
+};
 use tokio::sync::watch;
 
 /// By how much a recovery raises the version of the layout: the lost members may have decided layouts that

@@ -2,18 +2,18 @@
 //! addresses are unknown.
 
 use super::birth::{BIRTH_CALL, jittered};
-use crate::base::ids::NodeId;
-use crate::base::limits;
-use crate::base::seams::Rng;
-use crate::layout::birth::{BirthReport, BirthRound};
-use crate::layout::view::ViewId;
-use crate::membership::Members;
-use crate::metadata::Layouts;
-use crate::rpc::{Dialer, PeerClient, Whereabouts};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits;
+use tertulia_base::seams::Rng;
+use tertulia_metadata::Layouts;
+use tertulia_net::membership::Members;
+use tertulia_net::rpc::{Dialer, PeerClient, Whereabouts};
+use tertulia_protocol::layout::birth::{BirthReport, BirthRound};
+use tertulia_protocol::layout::view::ViewId;
 use tokio::sync::watch;
 
 /// Where nodes are reached.
@@ -186,9 +186,9 @@ async fn connect(dialer: &Dialer, seed: &str) -> Result<SeedConnection, String> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::ids::Boot;
-    use crate::membership::{Ailments, Member};
     use std::net::SocketAddr;
+    use tertulia_base::ids::Boot;
+    use tertulia_net::membership::{Ailments, Member};
 
     #[test]
     fn a_node_in_neither_gossip_nor_the_layout_has_no_address() {

@@ -2,13 +2,13 @@
 
 use super::certificate::CertificateError;
 use super::identity::DamagedIdentity;
-use crate::base::ids::NodeId;
-use crate::broker::Refusal;
 use crate::config::SettingsError;
-use crate::membership::NoGossip;
-use crate::security::TlsError;
-use crate::store::{OpenError, ReadError};
 use std::net::SocketAddr;
+use tertulia_base::ids::NodeId;
+use tertulia_broker::Refusal;
+use tertulia_net::membership::NoGossip;
+use tertulia_security::TlsError;
+use tertulia_store::{OpenError, ReadError};
 
 /// What to do if most members are lost.
 pub(super) const LOST: &str = "If most members are lost for good, stop the node and run `tertulia cluster recover`: \

@@ -4,12 +4,12 @@
 //! stands for exactly one word and `#` for any number, none too; every other word for itself.
 
 use super::record::Filter;
-use crate::base::limits::{
+use crate::message::envelope::is_attribute_key;
+use std::collections::BTreeMap;
+use tertulia_base::limits::{
     ATTRIBUTE_KEY_CHARS_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, PATTERN_WORDS_MAX,
     ROUTING_KEY_CHARS_MAX,
 };
-use crate::message::envelope::is_attribute_key;
-use std::collections::BTreeMap;
 
 /// Why a filter is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

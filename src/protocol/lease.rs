@@ -3,10 +3,10 @@
 
 use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Place;
-use crate::base::ids::RequesterId;
-use crate::base::rules::{Rule, rule_on};
 use crate::message::envelope::DeathReason;
 use serde::{Deserialize, Serialize};
+use tertulia_base::ids::RequesterId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// Everything a replica remembers of a message that was leased and is not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -307,10 +307,10 @@ fn lease_of_two(own: Attempt, told: Attempt, now_ms: u64) -> Option<Attempt> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::hlc::Hlc;
-    use crate::base::ids::{Boot, NodeId};
     use crate::crdt::dot::Dot;
-    use crate::protocol::op::ReleaseOutcome;
+    use crate::op::ReleaseOutcome;
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::{Boot, NodeId};
 
     const X: RequesterId = RequesterId([1; 16]);
     const Y: RequesterId = RequesterId([2; 16]);

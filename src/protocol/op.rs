@@ -3,7 +3,6 @@
 
 use super::lease::Attempt;
 use super::stream::{Identity, Mark, Place, PurgeScope, SubscriptionSet};
-use crate::base::ids::{Boot, Generation, NodeId, RequesterId, SubscriptionId};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::layout::view::ViewId;
@@ -12,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::{Boot, Generation, NodeId, RequesterId, SubscriptionId};
 
 /// How a write ended [R30].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 //! Quorums: sets of voters, never counters [R18]. One function decides, for every operation.
 
 use super::op::QuorumOutcome;
-use crate::base::ids::NodeId;
-use crate::base::rules::{Rule, rule_on};
 use crate::layout::view::View;
 use std::collections::BTreeSet;
+use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// Whether the voters are a majority of *each* set of replicas that decides [R48].
 #[must_use]

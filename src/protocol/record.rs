@@ -5,11 +5,11 @@ mod identity;
 
 pub use identity::{ApiKey, Quotas, Session, User};
 
-use crate::base::ids::{Generation, UserId};
 use crate::layout::seats::Seats;
-use crate::protocol::stream::SubscriptionSet;
+use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::{Generation, UserId};
 
 /// What is named. Only appended to: the numbers are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -425,12 +425,13 @@ impl std::fmt::Debug for Queue {
     }
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
+#[cfg(any(test, feature = "checks"))]
+pub mod tests {
+    //! Test support.
     use super::*;
 
     /// A queue's settings, for tests.
-    pub(crate) fn config(replicas: i32) -> QueueConfig {
+    pub fn config(replicas: i32) -> QueueConfig {
         QueueConfig {
             lease_seconds: 30,
             max_message_bytes: 1_024,

@@ -8,10 +8,10 @@
 //! An acceptor answers only after what it answers is durable [R6].
 
 use super::record::{Record, RecordState};
-use crate::base::ids::NodeId;
-use crate::base::rules::{Rule, rule_on};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// The number of an attempt to change a register. Each home promises a ballot at most once, so no two
 /// proposers ever have a majority for the same ballot, not even one node before and after a restart.
@@ -184,4 +184,4 @@ pub fn first_move(latest: Option<&Accepted>, own: &Arc<Record>, floor: u64) -> M
 }
 
 #[cfg(test)]
-pub(in crate::protocol) mod tests;
+pub(crate) mod tests;

@@ -23,18 +23,18 @@ use super::replica::rows::ROW_BYTES;
 use super::replica::scan;
 use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
-use crate::base::ids::{Generation, NodeId, SubscriptionId};
-use crate::base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
-use crate::base::seams::blocking;
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::{Dot, KeyedId};
-use crate::protocol::op::{Change, ReplicaRefusal};
-use crate::protocol::stream::{Place, Repaired, Stream};
-use crate::store::WriteClass;
 pub use pull::PeerCopy;
 use pull::put_off;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
+use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
+use tertulia_base::seams::blocking;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::op::{Change, ReplicaRefusal};
+use tertulia_protocol::stream::{Place, Repaired, Stream};
+use tertulia_store::WriteClass;
 use tokio::sync::Semaphore;
 pub use wire::{RepairAnswer, RepairRequest};
 
@@ -260,7 +260,7 @@ impl Replica {
         // The next summary names these holes, so the peer knows that it has to ask other replicas.
         damaged.into_iter().for_each(|place| self.note_hole(cell, place));
         let messages = self.look(cell, |state, now_ms| {
-            let repaired = |kept: crate::message::envelope::Kept| Repaired {
+            let repaired = |kept: tertulia_protocol::message::envelope::Kept| Repaired {
                 open: state.open_for_whom(kept.envelope.header.dot),
                 age_ms: now_ms.saturating_sub(kept.received_ms),
                 envelope: kept.envelope,

@@ -22,22 +22,22 @@ pub mod stream_cell;
 pub mod timers;
 pub mod unrepaired;
 
-use crate::base::clock::ServiceClock;
-use crate::base::hlc::HlcClock;
-use crate::base::ids::{Boot, Generation, NodeId, SubscriptionId};
-use crate::base::seams::Spawn;
-use crate::metadata::{Catalog, Layouts};
-use crate::protocol::op::{
-    Answer, Change, OpHeader, ReplicaRefusal, Reply, Request, Seal, SettleOp, SubscriptionOp, Voter,
-};
-use crate::protocol::stream::{Bounds, Stream, StreamKind};
-use crate::store::{Admission, Flush, NoRoom, Store, StoreClosed, Ticket, WriteClass};
 use cache::LoadedStreams;
 use damaged::Damaged;
 use rows::{ROW_BYTES, row_ops};
 use slot_digests::Slots;
 use std::sync::{Arc, Mutex};
 use stream_cell::{LeftOver, MemoryBudget, Side, StreamCell, UsedCells};
+use tertulia_base::clock::ServiceClock;
+use tertulia_base::hlc::HlcClock;
+use tertulia_base::ids::{Boot, Generation, NodeId, SubscriptionId};
+use tertulia_base::seams::Spawn;
+use tertulia_metadata::{Catalog, Layouts};
+use tertulia_protocol::op::{
+    Answer, Change, OpHeader, ReplicaRefusal, Reply, Request, Seal, SettleOp, SubscriptionOp, Voter,
+};
+use tertulia_protocol::stream::{Bounds, Stream, StreamKind};
+use tertulia_store::{Admission, Flush, NoRoom, Store, StoreClosed, Ticket, WriteClass};
 use timers::Timers;
 use unrepaired::Unrepaired;
 
@@ -126,7 +126,7 @@ impl Replica {
     }
 
     /// The cells that background work looks at.
-    pub(crate) fn used_cells(&self) -> Vec<Arc<StreamCell>> {
+    pub fn used_cells(&self) -> Vec<Arc<StreamCell>> {
         self.used.streams().into_iter().filter_map(|stream| self.loaded.get(stream)).collect()
     }
 

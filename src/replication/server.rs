@@ -9,27 +9,23 @@ use super::quorum::peers::{REPLICA_CALL, SPARE_CALL};
 use super::quorum::spares::SPARE_TIME;
 use super::repair::{RepairAnswer, RepairRequest};
 use super::replica::Replica;
-use crate::base::encode::encode;
-use crate::base::limits::WATCH_TIME;
-use crate::base::rules::{Rule, rule_on};
-use crate::protocol::op::{ReplicaRefusal, Reply, Request};
-use crate::protocol::record::Record;
-use crate::rpc::Handler;
-use crate::store::Flush;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::encode::encode;
+use tertulia_base::limits::WATCH_TIME;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_net::rpc::Handler;
+use tertulia_protocol::op::{ReplicaRefusal, Reply, Request};
+use tertulia_protocol::record::Record;
+use tertulia_store::Flush;
 
 /// Bytes of a reply to a hundred messages, about.
 const REPLY_BYTES: usize = 512;
 
 impl Operations {
     /// Runs an operation that another node handed on, within the time that it has left.
-    pub(in crate::replication) async fn run(
-        self: &Arc<Self>,
-        operation: Forwarded,
-        left: Duration,
-    ) -> Forwardee {
+    pub(crate) async fn run(self: &Arc<Self>, operation: Forwarded, left: Duration) -> Forwardee {
         self.try_run(operation, Deadline::handed_on(left)).await.unwrap_or_else(Forwardee::Refused)
     }
 

@@ -3,10 +3,10 @@
 
 use super::ciphers::{self, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, Keys};
-use crate::base::ids::{Boot, NodeId};
-use crate::base::rng::Rng;
 use aes_gcm::Aes256Gcm;
 use std::collections::BTreeMap;
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 const FORMAT: u8 = 1;
@@ -214,9 +214,9 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(u32, DatagramSender, u64)
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
-    use crate::security::ClusterSecret;
-    use crate::security::keys::tests::{golden_keys, hex};
+    use crate::ClusterSecret;
+    use crate::keys::tests::{golden_keys, hex};
+    use tertulia_base::rng::SystemRng;
 
     struct Sevens;
     impl Rng for Sevens {

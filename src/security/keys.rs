@@ -2,8 +2,6 @@
 
 use super::ciphers::{self, Ciphers, NONCE_BYTES};
 use super::sealing::Subkey;
-use crate::base::ids::Generation;
-use crate::base::rng::Rng;
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -13,6 +11,8 @@ use hkdf::Hkdf;
 use sha2::Sha256;
 use std::sync::Arc;
 use subtle::ConstantTimeEq as _;
+use tertulia_base::ids::Generation;
+use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 /// Bytes of a cluster secret, at least.
@@ -282,15 +282,15 @@ fn whole(tag: &hmac::Tag) -> [u8; 32] {
 pub(super) mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
+    use tertulia_base::rng::SystemRng;
 
     /// The cluster of the golden vectors: secret bytes 0 to 31, name "prod".
-    pub(in crate::security) fn golden_keys() -> Keys {
+    pub(crate) fn golden_keys() -> Keys {
         let secret = ClusterSecret(Zeroizing::new((0..32).collect()));
         Keys::derive(&secret, "prod")
     }
 
-    pub(in crate::security) fn hex(bytes: &[u8]) -> String {
+    pub(crate) fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 

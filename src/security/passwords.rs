@@ -4,14 +4,14 @@
 //! refused; and each check takes exactly one run, whatever it finds, so that its time does not reveal which
 //! users exist.
 
-use crate::base::limits::{PASSWORD_HASHES_AT_ONCE, PASSWORD_HASHES_WAITING};
-use crate::base::rng::Rng;
-use crate::base::seams::{Spawn, blocking};
 use scrypt::password_hash::phc::{Output, PasswordHash, Salt};
 use scrypt::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use scrypt::{Params, Scrypt, phc::ALG_ID};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tertulia_base::limits::{PASSWORD_HASHES_AT_ONCE, PASSWORD_HASHES_WAITING};
+use tertulia_base::rng::Rng;
+use tertulia_base::seams::{Spawn, blocking};
 use tokio::sync::Semaphore;
 use unicode_normalization::UnicodeNormalization as _;
 use zeroize::Zeroizing;
@@ -174,11 +174,11 @@ fn affordable(hash: &PasswordHash) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
-    use crate::base::seams::SystemSpawn;
     use futures_util::future::BoxFuture;
     use futures_util::poll;
     use std::sync::Mutex;
+    use tertulia_base::rng::SystemRng;
+    use tertulia_base::seams::SystemSpawn;
 
     fn passwords(cost_log2: u8) -> Passwords {
         Passwords::new(cost_log2, Arc::new(SystemSpawn), Arc::new(SystemRng))

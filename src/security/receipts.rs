@@ -3,15 +3,15 @@
 
 use super::ciphers::{self, Ciphers, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, Keys};
-use crate::base::ids::{Boot, NodeId};
-use crate::base::limits::RECEIPT_CHARS_MAX;
-use crate::base::rng::Rng;
-use crate::invariant;
 use aes_gcm::Aes256Gcm;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::invariant;
+use tertulia_base::limits::RECEIPT_CHARS_MAX;
+use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 const FORMAT: u8 = 1;
@@ -167,11 +167,11 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(ReceiptKey, u64)> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
-    use crate::security::ClusterSecret;
-    use crate::security::keys::tests::golden_keys;
+    use crate::ClusterSecret;
+    use crate::keys::tests::golden_keys;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
+    use tertulia_base::rng::SystemRng;
 
     fn sealer(node: u64, boot: u64) -> ReceiptSealer {
         ReceiptSealer::new(&golden_keys(), NodeId(node), Boot(boot), &SystemRng)

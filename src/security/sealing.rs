@@ -3,11 +3,11 @@
 
 use super::ciphers::{self, NONCE_BYTES};
 use super::keys::{self, DataKey};
-use crate::base::ids::{Boot, NodeId};
-use crate::base::rng::Rng;
-use crate::crdt::dot::Dot;
 use aes_gcm::Aes256Gcm;
 use std::sync::Arc;
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::rng::Rng;
+use tertulia_protocol::crdt::dot::Dot;
 
 /// One subkey seals 2^20 messages: with random nonces that is far below the 2^32 of NIST.
 const SUBKEY_SEQ_BITS: u32 = 20;
@@ -141,9 +141,9 @@ const _: () = assert!(NONCE_BYTES == 12);
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::{Rng, SystemRng};
-    use crate::security::keys::tests::hex;
+    use crate::keys::tests::hex;
     use proptest::prelude::*;
+    use tertulia_base::rng::{Rng, SystemRng};
     use zeroize::Zeroizing;
 
     fn dot(node: u64, boot: u64, seq: u64) -> Dot {

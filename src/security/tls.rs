@@ -6,8 +6,7 @@
 //! names the hosts that it may speak for, so a client that trusts it trusts it with no other site.
 
 use super::keys::Keys;
-use crate::base::rng::Rng;
-use crate::config::CertificateNames;
+use crate::CertificateNames;
 use p256::ecdsa::signature::Signer as _;
 use p256::ecdsa::{Signature, SigningKey};
 use p256::elliptic_curve::bigint::U256;
@@ -24,6 +23,7 @@ use rustls_pki_types::DnsName;
 use sha2::{Digest as _, Sha256};
 use std::net::IpAddr;
 use std::sync::Arc;
+use tertulia_base::rng::Rng;
 use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
 

@@ -2,9 +2,9 @@
 //! the id of the session or the key: with it any node finds the record, but it does not reveal the token.
 
 use super::keys::Keys;
-use crate::base::rng::Rng;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 const PREFIX_CHARS: usize = 4;
@@ -90,9 +90,9 @@ impl Keys {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
-    use crate::security::keys::tests::{golden_keys, hex};
-    use crate::security::{ClusterSecret, Keys};
+    use crate::keys::tests::{golden_keys, hex};
+    use crate::{ClusterSecret, Keys};
+    use tertulia_base::rng::SystemRng;
 
     #[test]
     fn a_minted_token_hashes_to_what_is_stored() {

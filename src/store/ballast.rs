@@ -3,11 +3,11 @@
 //! A write that finds the disk full takes the room that it needs from that file, and no more: a program that fills
 //! the disk would take the rest. Room that comes free goes back into the file.
 
-use crate::base::limits::BALLAST_BYTES_MAX;
-use crate::base::seams::{BallastFile, BlockFile, Disk};
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::limits::BALLAST_BYTES_MAX;
+use tertulia_base::seams::{BallastFile, BlockFile, Disk};
 
 /// The unit in which disks give out room, in bytes.
 const BLOCK_BYTES: u64 = 4096;

@@ -12,9 +12,9 @@ use super::memtable::{Changes, RowValue, TableChanges};
 use super::mirror;
 use super::schema::{position_row, segment_row};
 use super::space::DiskRoom;
-use crate::base::limits::SPARSE_SEGMENTS_MAX;
 use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
 
 /// Sparse segments that one checkpoint empties: one more than it adds.
 const EVACUATED_MAX: usize = 2;

@@ -9,7 +9,6 @@ use super::memtable::{Changes, Memtable, TableChanges};
 use super::mirror::RowCopy;
 use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch, is_below, is_from};
 use super::{OpenError, ReadError, ScannedRow, Table};
-use crate::base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
 };
@@ -18,6 +17,7 @@ use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tertulia_base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
 
 /// More than the rows that one scan asks for.
 const DAMAGED_KEYS_MAX: usize = 4_096;

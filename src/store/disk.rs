@@ -1,8 +1,6 @@
 //! The files under the store: the real ones, and what the store sees of any.
 
 use super::ballast::Ballast;
-use crate::base::rules::{Rule, rule_on};
-use crate::base::seams::{BallastFile, BlockFile, Disk};
 use rustix::fs::{Advice, FallocateFlags};
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -12,6 +10,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::seams::{BallastFile, BlockFile, Disk};
 use thiserror::Error;
 
 /// A store's folder on a real disk, locked against other processes for as long as its files are in use.

@@ -11,10 +11,10 @@ use super::schema::{
     LOST_KEY, own_row, read_journal_rows, restart_unfinished_birth, settle_tables,
 };
 use super::{OpenError, Table};
-use crate::base::seams::Disk;
-use crate::config::StoreSettings;
+use crate::StoreSettings;
 use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use tertulia_base::seams::Disk;
 
 /// Bytes of a nearly full disk that are left for the other files which a start writes.
 const SMALL_FILES_BYTES: u64 = 1 << 20;

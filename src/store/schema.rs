@@ -6,10 +6,10 @@ use super::journal::{Journal, JournalPosition, SegmentNumber};
 use super::memtable::{RowValue, TableChanges};
 use super::record::PAGE;
 use super::{OpenError, Table, mirror};
-use crate::base::encode::encode;
-use crate::base::rng::{Rng, SystemRng};
 use redb::{Database, ReadableDatabase, TableHandle};
 use std::collections::BTreeMap;
+use tertulia_base::encode::encode;
+use tertulia_base::rng::{Rng, SystemRng};
 
 /// The row of `Table::Node` that names the schema: four bytes, little endian.
 pub(super) const SCHEMA_KEY: &[u8] = b"schema_version";

@@ -4,14 +4,14 @@
 //! never reaches a commit [R9].
 
 use super::Flush;
-use crate::base::limits::{
-    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_RESERVES, MEMTABLE_ROWS_MAX,
-    STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
-};
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tertulia_base::limits::{
+    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, DISK_LOW_RESERVES, MEMTABLE_ROWS_MAX,
+    STORE_WAITING_BYTES_MAX, STORE_WAITING_BYTES_RESERVE,
+};
 use thiserror::Error;
 use tokio::time::Instant;
 

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::base::seams::SystemSpawn;
+use tertulia_base::seams::SystemSpawn;
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
     RowOp::Put { table, key: key.to_vec(), tag: 7, bytes: bytes.to_vec() }

@@ -12,13 +12,13 @@ use super::memtable::{Changes, RowValue};
 use super::queue::{QueueReceiver, QueueSender, queue};
 use super::space::{Admission, REFRESH_BUSY, Space};
 use super::{RowOp, Stamper, Table, record};
-use crate::base::limits::{COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_TIME};
-use crate::base::seams::Spawn;
 use metrics::{Counter, Gauge, Histogram};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tertulia_base::limits::{COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_TIME};
+use tertulia_base::seams::Spawn;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 

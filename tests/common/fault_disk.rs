@@ -17,8 +17,8 @@
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use tertulia::base::seams::{BallastFile, BlockFile, Disk};
-use tertulia::config::StoreSettings;
+use tertulia_base::seams::{BallastFile, BlockFile, Disk};
+use tertulia_store::StoreSettings;
 
 const SECTOR: usize = 512;
 const BLOCK: usize = 4096;

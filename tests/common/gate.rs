@@ -3,7 +3,7 @@
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tertulia::base::rules::{Rule, WITHOUT};
+use tertulia_base::rules::{Rule, WITHOUT};
 
 /// A rule, and the test of this binary that must fail without it.
 pub type Mutant = (Rule, &'static str);

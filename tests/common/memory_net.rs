@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Mutex;
-use tertulia::base::seams::{ByteStream, Listener, Net};
+use tertulia_base::seams::{ByteStream, Listener, Net};
 use tokio::io::duplex;
 use tokio::sync::mpsc;
 

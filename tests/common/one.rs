@@ -5,12 +5,12 @@ use super::memory_net::MemoryNet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tertulia::base::clock::Clock;
-use tertulia::base::rng::SystemRng;
-use tertulia::base::seams::SystemSpawn;
-use tertulia::config::Settings;
-use tertulia::node::{Node, Parts};
-use tertulia::security::ClusterSecret;
+use tertulia_base::clock::Clock;
+use tertulia_base::rng::SystemRng;
+use tertulia_base::seams::SystemSpawn;
+use tertulia_node::config::Settings;
+use tertulia_node::{Node, Parts};
+use tertulia_security::ClusterSecret;
 
 /// The address that tests call from.
 pub const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -73,7 +73,7 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<HandClock>) -> Node {
         admin_password: None,
         password_cost_log2: 4,
         metrics: Arc::new(String::new),
-        memory: tertulia::base::memory::MemoryPlan::within(None),
+        memory: tertulia_base::memory::MemoryPlan::within(None),
         peer_tls: true,
         before_serving: None,
         readiness: Default::default(),

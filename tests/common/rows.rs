@@ -4,7 +4,7 @@ use super::fault_disk::{FaultDisk, SMALL_STORE, files_of, image_of};
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
-use tertulia::store::{FileDisk, Row, Store, Table};
+use tertulia_store::{FileDisk, Row, Store, Table};
 
 /// How many rows of a table are candidates for damage.
 const ROWS_LOOKED_AT: usize = 1_000;

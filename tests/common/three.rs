@@ -15,53 +15,53 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tertulia::base::clock::{Clock, ServiceClock, SystemClock};
-use tertulia::base::cluster_clock::ClusterClock;
-use tertulia::base::hlc::{Hlc, HlcClock};
-use tertulia::base::ids::{Boot, Generation, LinkId, NodeId, RequesterId, SubscriptionId, UserId};
-use tertulia::base::rng::{Rng, SystemRng};
-use tertulia::base::seams::{Net, Spawn, SystemSpawn};
-use tertulia::crdt::context::DotSet;
-use tertulia::crdt::dot::{Dot, Origin};
-use tertulia::layout::members::Layout;
-use tertulia::layout::placement::Placement;
-use tertulia::layout::seats::Seats;
-use tertulia::membership::Members;
-use tertulia::message::envelope::{Body, Content, Envelope, Header};
-use tertulia::metadata::layouts::InForce;
-use tertulia::metadata::{Catalog, Draft, HomesParts, Layouts, Registers};
-use tertulia::protocol::op::{
+use tertulia_base::clock::{Clock, ServiceClock, SystemClock};
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::hlc::{Hlc, HlcClock};
+use tertulia_base::ids::{Boot, Generation, LinkId, NodeId, RequesterId, SubscriptionId, UserId};
+use tertulia_base::rng::{Rng, SystemRng};
+use tertulia_base::roster::Roster;
+use tertulia_base::seams::{Net, Spawn, SystemSpawn};
+use tertulia_metadata::layouts::InForce;
+use tertulia_metadata::{Catalog, Draft, HomesParts, Layouts, Registers};
+use tertulia_net::membership::Members;
+use tertulia_net::rpc;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{Dot, Origin};
+use tertulia_protocol::layout::members::Layout;
+use tertulia_protocol::layout::placement::Placement;
+use tertulia_protocol::layout::seats::Seats;
+use tertulia_protocol::message::envelope::{Body, Content, Envelope, Header};
+use tertulia_protocol::op::{
     Answer, Closes, LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaRefusal, Reply,
     Request, Seal, SettleAction, SettleItem, StoreOp,
 };
-use tertulia::protocol::record::{
+use tertulia_protocol::record::{
     Ending, Filter, Kind, Queue, QueueConfig, RecordKey, RecordState, Topic, Value,
 };
-use tertulia::protocol::stream::{Loaded, MessageId, Place, Stream, StreamKind, SubscriptionSet};
-use tertulia::replication::Replication;
-use tertulia::replication::maintenance::Maintenance;
-use tertulia::replication::maintenance::links::{Link as Road, Tells};
-use tertulia::replication::operations::Operations;
-use tertulia::replication::operations::browse::Browse;
-use tertulia::replication::operations::browse::Seen;
-use tertulia::replication::operations::purge::Redriven;
-use tertulia::replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
-use tertulia::replication::operations::send::{Outgoing, Sender, Stored};
-use tertulia::replication::operations::settle::Settled;
-use tertulia::replication::operations::wait::Listening;
-use tertulia::replication::operations::wire::{FORWARD_CALL, Forwarded, Forwardee};
-use tertulia::replication::quorum::coordinator::{Coordinator, CoordinatorParts, StreamRef};
-use tertulia::replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
-use tertulia::replication::repair::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
-use tertulia::replication::replica::damaged::Damaged;
-use tertulia::replication::replica::stream_cell::Side;
-use tertulia::replication::replica::timers::Timers;
-use tertulia::replication::replica::{Replica, ReplicaParts, settings};
-use tertulia::replication::server::{forward_handler, repair_handler, replica_handlers};
-use tertulia::rpc;
-use tertulia::security::keys::{ClusterSecret, DataKey, Keys};
-use tertulia::store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
-use tertulia::telemetry::roster::Roster;
+use tertulia_protocol::stream::{Loaded, MessageId, Place, Stream, StreamKind, SubscriptionSet};
+use tertulia_replication::Replication;
+use tertulia_replication::maintenance::Maintenance;
+use tertulia_replication::maintenance::links::{Link as Road, Tells};
+use tertulia_replication::operations::Operations;
+use tertulia_replication::operations::browse::Browse;
+use tertulia_replication::operations::browse::Seen;
+use tertulia_replication::operations::purge::Redriven;
+use tertulia_replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
+use tertulia_replication::operations::send::{Outgoing, Sender, Stored};
+use tertulia_replication::operations::settle::Settled;
+use tertulia_replication::operations::wait::Listening;
+use tertulia_replication::operations::wire::{FORWARD_CALL, Forwarded, Forwardee};
+use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorParts, StreamRef};
+use tertulia_replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
+use tertulia_replication::repair::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
+use tertulia_replication::replica::damaged::Damaged;
+use tertulia_replication::replica::stream_cell::Side;
+use tertulia_replication::replica::timers::Timers;
+use tertulia_replication::replica::{Replica, ReplicaParts, settings};
+use tertulia_replication::server::{forward_handler, repair_handler, replica_handlers};
+use tertulia_security::keys::{ClusterSecret, DataKey, Keys};
+use tertulia_store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
 use tokio::sync::{Notify, watch};
 
 /// The machine's clocks, moved ahead by the time that a test lets pass.
@@ -264,7 +264,7 @@ pub async fn put_queue(
     wrapped: &[u8],
     dedup_seconds: i32,
 ) {
-    let defaults = tertulia::broker::objects::queues::DEFAULTS;
+    let defaults = tertulia_broker::objects::queues::DEFAULTS;
     let config = QueueConfig { replicas: 3, dedup_seconds, ..defaults };
     let queue = Queue {
         owner: UserId([1; 16]),
@@ -283,7 +283,7 @@ pub async fn put_queue(
 async fn put_topic(registers: &Registers, wrapped: &[u8]) {
     let topic = Topic {
         owner: UserId([1; 16]),
-        config: tertulia::broker::objects::topics::DEFAULTS,
+        config: tertulia_broker::objects::topics::DEFAULTS,
         ending: Ending::No,
         data_key: wrapped.to_vec(),
         grants: BTreeMap::new(),
@@ -654,7 +654,7 @@ impl Three {
     /// Puts a replica into the state in which it loads a queue whose message rows have lost their names.
     pub async fn lose_names(&self, node: usize) {
         let replica = &self.0.members[node].replica;
-        let rules = settings::of_queue(&tertulia::broker::objects::queues::DEFAULTS);
+        let rules = settings::of_queue(&tertulia_broker::objects::queues::DEFAULTS);
         replica.cell(STREAM).await.unwrap().decide(|stream| {
             let loaded = Loaded { meta: stream.meta(), is_suspect: true, ..Loaded::default() };
             *stream =
@@ -754,7 +754,7 @@ impl Three {
         &self,
         node: usize,
         dot: Dot,
-    ) -> Vec<tertulia::protocol::lease::Attempt> {
+    ) -> Vec<tertulia_protocol::lease::Attempt> {
         let Member { operations, stream, .. } = &self.0.members[node];
         operations.running_leases(&stream.anew(), SubscriptionId::QUEUE, dot).await.unwrap()
     }

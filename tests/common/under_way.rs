@@ -5,7 +5,7 @@
 //! lost on one that was cut since.
 
 use futures_util::future::BoxFuture;
-use tertulia::base::seams::{Spawn, SystemSpawn};
+use tertulia_base::seams::{Spawn, SystemSpawn};
 use tokio_util::task::TaskTracker;
 
 /// Counts calls to replicas, and the tasks that may be about to make one: those that have not begun, or run

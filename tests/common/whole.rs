@@ -9,12 +9,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
-use tertulia::base::clock::{Clock, SystemClock};
-use tertulia::base::ids::NodeId;
-use tertulia::base::rng::SystemRng;
-use tertulia::config::Settings;
-use tertulia::node::{Node, Parts, StartError};
-use tertulia::security::ClusterSecret;
+use tertulia_base::clock::{Clock, SystemClock};
+use tertulia_base::ids::NodeId;
+use tertulia_base::rng::SystemRng;
+use tertulia_node::config::Settings;
+use tertulia_node::{Node, Parts, StartError};
+use tertulia_security::ClusterSecret;
 
 pub const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 

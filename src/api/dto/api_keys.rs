@@ -5,9 +5,9 @@ use super::objects::present_list;
 use super::scalars::{Secret, Time};
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
-use crate::protocol::record::{self, ApiKey};
 use poem_openapi::Object;
 use serde::{Deserialize, Serialize};
+use tertulia_protocol::record::{self, ApiKey};
 
 /// How many rights there are.
 const RIGHTS: usize = record::Right::ALL.len();

@@ -1,9 +1,9 @@
 //! Counts of many queues at once, and their history.
 
 use super::scalars::Time;
-use crate::broker::{Broker, backlogs};
 use poem_openapi::{Enum, Object};
 use serde::Serialize;
+use tertulia_broker::{Broker, backlogs};
 
 /// What a row of backlogs stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 use super::validate::Constraint;
 use super::*;
-use crate::api::body::decode;
+use crate::body::decode;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -86,7 +86,7 @@ fn check<T: DeserializeOwned + Validate + Type>(example: &Value) {
 
 /// Checks all bounds of a type, with an example for each field, as some fields fit only some requests.
 fn check_with<T: DeserializeOwned + Validate + Type>(example: impl Fn(&str) -> Value) {
-    let document: Value = serde_json::from_str(&crate::api::spec::json()).unwrap();
+    let document: Value = serde_json::from_str(&crate::spec::json()).unwrap();
     for bound in T::BOUNDS {
         let example = example(bound.field);
         decode::<T>(example.to_string().as_bytes()).map(drop).unwrap();

@@ -5,14 +5,14 @@ use super::objects::present_list;
 use super::scalars::{Base64, Time};
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
-use crate::base::limits;
-use crate::broker::messages::browse;
-use crate::broker::messages::redrive::{Letters, RedriveReport};
-use crate::broker::messages::send::Due;
-use crate::broker::messages::stats::{self, CopyState};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tertulia_base::limits;
+use tertulia_broker::messages::browse;
+use tertulia_broker::messages::redrive::{Letters, RedriveReport};
+use tertulia_broker::messages::send::Due;
+use tertulia_broker::messages::stats::{self, CopyState};
 
 /// What a message is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]

@@ -3,10 +3,10 @@
 use super::page;
 use super::scalars::Time;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use crate::protocol::record::{self, Grant};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use tertulia_protocol::record::{self, Grant};
 
 /// Something that one may do with a queue or a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enum, Serialize, Deserialize)]

@@ -2,13 +2,13 @@
 
 use super::present;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use crate::base::ids::NodeId;
-use crate::base::limits::WEIGHT_MAX;
-use crate::broker::cluster::layout::{ChangeState, LayoutState, Ordered};
-use crate::layout::changes::{ChangeKind, ChangePhase, LayoutOrder};
-use crate::layout::seats::Seat;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::WEIGHT_MAX;
+use tertulia_broker::cluster::layout::{ChangeState, LayoutState, Ordered};
+use tertulia_protocol::layout::changes::{ChangeKind, ChangePhase, LayoutOrder};
+use tertulia_protocol::layout::seats::Seat;
 
 /// The layout: which nodes are members, and keep copies.
 #[derive(Debug, Object, Serialize)]
@@ -217,7 +217,7 @@ impl From<LayoutState> for LayoutView {
         };
         Self {
             version: i64::try_from(state.seats.version).unwrap_or(i64::MAX),
-            replicas: i32::try_from(crate::base::limits::HOMES).unwrap_or(i32::MAX),
+            replicas: i32::try_from(tertulia_base::limits::HOMES).unwrap_or(i32::MAX),
             slots: i32::from(state.seats.slots),
             members: state.seats.seats.values().map(member).collect(),
             change: state.change.map(Into::into),

@@ -4,14 +4,14 @@ use super::objects::objects;
 use super::present;
 use super::scalars::{Base64, Time};
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use crate::api::problem::Problem;
-use crate::base::limits;
-use crate::broker::messages::send::Due;
-use crate::broker::{self, Body, DeathReason, SendStatus};
-use crate::message::envelope::is_attribute_key;
+use crate::problem::Problem;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tertulia_base::limits;
+use tertulia_broker::messages::send::Due;
+use tertulia_broker::{self as broker, Body, DeathReason, SendStatus};
+use tertulia_protocol::message::envelope::is_attribute_key;
 
 /// Messages to send, 1 to 100.
 #[derive(Debug, Object, Deserialize)]

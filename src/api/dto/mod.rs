@@ -82,7 +82,7 @@ macro_rules! page {
         impl $name {
             /// A page of the broker's, item by item.
             pub fn from_page<T>(
-                page: crate::broker::Page<T>,
+                page: tertulia_broker::Page<T>,
                 item: impl FnMut(T) -> $item,
             ) -> Self {
                 let next_cursor = page.next;

@@ -2,10 +2,10 @@
 
 use super::page;
 use super::scalars::Time;
-use crate::broker::cluster;
-use crate::telemetry::roster::WorkerState;
 use poem_openapi::Object;
 use serde::Serialize;
+use tertulia_base::roster::WorkerState;
+use tertulia_broker::cluster;
 
 /// The node runs.
 #[derive(Debug, Object, Serialize)]

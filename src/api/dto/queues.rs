@@ -5,11 +5,11 @@ use super::grants::{Right, rights};
 use super::scalars::Time;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
-use crate::base::limits;
-use crate::broker::{self, Broker, Caller, Entry, QueueChange};
-use crate::protocol::record::{self, Queue};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
+use tertulia_base::limits;
+use tertulia_broker::{self as broker, Broker, Caller, Entry, QueueChange};
+use tertulia_protocol::record::{self, Queue};
 
 /// In which order messages are received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]

@@ -3,12 +3,12 @@
 use super::scalars::{Secret, Time};
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
-use crate::base::ids::SessionId;
-use crate::base::limits;
-use crate::broker::NewSession;
-use crate::protocol::record::Session;
 use poem_openapi::Object;
 use serde::{Deserialize, Serialize};
+use tertulia_base::ids::SessionId;
+use tertulia_base::limits;
+use tertulia_broker::NewSession;
+use tertulia_protocol::record::Session;
 
 /// Seconds of a session, at least.
 const SESSION_SECONDS_MIN: i64 = 60;

@@ -4,19 +4,19 @@ use super::objects::{present_list, present_objects};
 use super::present;
 use super::scalars::Time;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use crate::api::problem::Problem;
-use crate::base::limits;
-use crate::broker::refusal::{Outcome, Refusal};
-use crate::broker::{Action, ExtendedLease, Reason, Settlement, Verdict};
+use crate::problem::Problem;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
+use tertulia_base::limits;
+use tertulia_broker::refusal::{Outcome, Refusal};
+use tertulia_broker::{Action, ExtendedLease, Reason, Settlement, Verdict};
 
 /// Seconds of a lease.
 const LEASE_SECONDS: Constraint = Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64);
 /// Seconds for which a message that was given back is not due.
 const DELAY_SECONDS: Constraint = Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64);
 /// Characters of a reason.
-pub(in crate::api) const REASON: Constraint = Constraint::Text(0, limits::REASON_CHARS_MAX);
+pub(crate) const REASON: Constraint = Constraint::Text(0, limits::REASON_CHARS_MAX);
 /// Characters of a receipt.
 const RECEIPT: Constraint = Constraint::Text(1, limits::RECEIPT_CHARS_MAX);
 
@@ -113,9 +113,9 @@ pub fn release(
     reason: Option<String>,
 ) -> Settlement {
     let outcome = match outcome.unwrap_or_default() {
-        ReleaseOutcome::HandedBack => crate::broker::ReleaseOutcome::HandedBack,
-        ReleaseOutcome::Failed => crate::broker::ReleaseOutcome::Failed,
-        ReleaseOutcome::Poison => crate::broker::ReleaseOutcome::Poison,
+        ReleaseOutcome::HandedBack => tertulia_broker::ReleaseOutcome::HandedBack,
+        ReleaseOutcome::Failed => tertulia_broker::ReleaseOutcome::Failed,
+        ReleaseOutcome::Poison => tertulia_broker::ReleaseOutcome::Poison,
     };
     let action = Action::Release { outcome, delay_seconds };
     Settlement { reason: reason.map(Reason), ..Settlement::new(receipt, action) }

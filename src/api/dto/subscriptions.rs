@@ -5,14 +5,14 @@ use super::objects::present_object;
 use super::scalars::Time;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
-use crate::base::limits;
-use crate::broker::objects::subscriptions::trial::Trial;
-use crate::broker::{self, Broker, Entry, SubscriptionChange};
-use crate::message::envelope::is_attribute_key;
-use crate::protocol::record::{self, Subscription};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tertulia_base::limits;
+use tertulia_broker::objects::subscriptions::trial::Trial;
+use tertulia_broker::{self as broker, Broker, Entry, SubscriptionChange};
+use tertulia_protocol::message::envelope::is_attribute_key;
+use tertulia_protocol::record::{self, Subscription};
 
 /// A subscription's settings. In requests every field is optional; answers have all that apply.
 #[derive(Clone, Debug, Object, Serialize, Deserialize)]

@@ -4,11 +4,11 @@ use super::grants::{Right, rights};
 use super::scalars::Time;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
-use crate::base::limits;
-use crate::broker::{self, Broker, Caller, Entry, TopicChange};
-use crate::protocol::record::{self, Topic};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
+use tertulia_base::limits;
+use tertulia_broker::{self as broker, Broker, Caller, Entry, TopicChange};
+use tertulia_protocol::record::{self, Topic};
 
 /// A topic's settings. In requests every field is optional; answers have them all.
 #[derive(Clone, Copy, Debug, Object, Serialize, Deserialize)]

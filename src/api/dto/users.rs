@@ -4,11 +4,11 @@ use super::objects::present_object;
 use super::scalars::{Secret, Time};
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
-use crate::base::limits::QUOTA_MAX;
-use crate::broker::{self, Entry, Quota, QuotaChange};
-use crate::protocol::record::{Quotas, User};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
+use tertulia_base::limits::QUOTA_MAX;
+use tertulia_broker::{self as broker, Entry, Quota, QuotaChange};
+use tertulia_protocol::record::{Quotas, User};
 
 /// Characters of a password.
 const PASSWORD: Constraint = Constraint::Text(8, 128);

@@ -1,11 +1,11 @@
 //! Bounds of request fields, written once: checked here, printed by the document.
 
-use crate::api::problem::Problem;
-use crate::base::ids::NodeId;
-use crate::base::names::{NAME_PATTERN, QueueName, UserName};
-use crate::broker::refusal::Fault;
+use crate::problem::Problem;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::NodeId;
+use tertulia_base::names::{NAME_PATTERN, QueueName, UserName};
+use tertulia_broker::refusal::Fault;
 
 /// The pattern of texts that may stand in a header.
 pub const PRINTABLE_PATTERN: &str = "^[ -~]*$";

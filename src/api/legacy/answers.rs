@@ -1,12 +1,12 @@
 //! Answers: a sentence, and what belongs to it.
 
 use super::MomCall;
-use crate::api::problem::{self, Problem};
-use crate::broker::refusal::Refusal;
+use crate::problem::{self, Problem};
 use poem::http::StatusCode;
 use poem::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, SET_COOKIE};
 use poem::{IntoResponse as _, Response};
 use serde_json::{Map, Value};
+use tertulia_broker::refusal::Refusal;
 
 /// A success.
 pub struct MomAnswer {

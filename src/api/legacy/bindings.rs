@@ -2,9 +2,9 @@
 //! a time. An exchange is a topic of its own.
 
 use super::answers::MomRefusal;
-use crate::broker::refusal::Refusal;
-use crate::broker::{Broker, Caller, Entry, SubscriptionChange, TopicChange};
-use crate::protocol::record::{Queue, Right};
+use tertulia_broker::refusal::Refusal;
+use tertulia_broker::{Broker, Caller, Entry, SubscriptionChange, TopicChange};
+use tertulia_protocol::record::{Queue, Right};
 
 /// What the topic of an exchange begins with.
 pub const EXCHANGE: &str = "exchange.";

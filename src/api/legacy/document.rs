@@ -2,8 +2,8 @@
 
 use super::schemas;
 use super::table::{MomOperation, ROWS, Schema};
-use crate::api::spec;
-use crate::api::spec::assemble::{info, map, ordered};
+use crate::spec;
+use crate::spec::assemble::{info, map, ordered};
 use serde_json::json;
 use serde_yaml_ng::{Mapping, Value};
 use std::sync::LazyLock;

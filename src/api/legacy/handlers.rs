@@ -5,18 +5,18 @@ use super::bindings::{self, declared, exchange_of, topic_of};
 use super::parameters::{self, Given};
 use super::session;
 use super::table::{MomOperation, MomRoute, UserRoute};
-use crate::api::context::Here;
-use crate::api::problem;
-use crate::base::limits;
-use crate::broker::refusal::Refusal;
-use crate::broker::{
-    self, Body, Broker, Caller, Credential, Deleted, Durability, Messages, OutgoingMessage,
-    QueueChange, SendStatus, SessionTerms, Source, TopicChange,
-};
-use crate::protocol::record::Right;
+use crate::context::Here;
+use crate::problem;
 use poem::{Request, RequestBody};
 use serde_json::{Value, json};
 use std::sync::Arc;
+use tertulia_base::limits;
+use tertulia_broker::refusal::Refusal;
+use tertulia_broker::{
+    self as broker, Body, Broker, Caller, Credential, Deleted, Durability, Messages,
+    OutgoingMessage, QueueChange, SendStatus, SessionTerms, Source, TopicChange,
+};
+use tertulia_protocol::record::Right;
 
 type RouteResult = Result<MomAnswer, MomRefusal>;
 

@@ -3,13 +3,13 @@
 
 use super::answers::MomRefusal;
 use super::table::{MomOperation, Parameter};
-use crate::api::context::Here;
-use crate::base::limits::PARAMETERS_MAX;
+use crate::context::Here;
 use poem::http::Method;
 use poem::http::header::CONTENT_TYPE;
 use poem::{Request, RequestBody};
 use serde::de::{self, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use std::collections::BTreeMap;
+use tertulia_base::limits::PARAMETERS_MAX;
 use zeroize::Zeroizing;
 
 /// Names with their values, in the order in which they were given.

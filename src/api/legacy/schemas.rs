@@ -3,10 +3,10 @@
 use super::bindings::EXCHANGE;
 use super::document::request_name;
 use super::table::{Parameter, ROWS};
-use crate::api::spec::assemble::ordered;
-use crate::base::names::NAME_PATTERN;
+use crate::spec::assemble::ordered;
 use serde_json::{Value as Json, json};
 use serde_yaml_ng::{Mapping, Value};
+use tertulia_base::names::NAME_PATTERN;
 
 /// All of them, by name.
 pub fn schemas() -> Value {

@@ -2,13 +2,13 @@
 //! these routes read the cookie.
 
 use super::answers::MomRefusal;
-use crate::api::context::Here;
-use crate::api::problem::Problem;
-use crate::api::{auth, site};
-use crate::base::limits;
-use crate::broker::Caller;
+use crate::context::Here;
+use crate::problem::Problem;
+use crate::{auth, site};
 use poem::Request;
 use poem::http::header::{COOKIE, HeaderValue};
+use tertulia_base::limits;
+use tertulia_broker::Caller;
 use zeroize::Zeroizing;
 
 /// The cookie's name. With this prefix, browsers let no other host set it.

@@ -1,14 +1,14 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::api::{Api, Readiness, endpoint as whole};
-use crate::base::clock::SystemClock;
-use crate::base::ids::NodeId;
-use crate::base::limits;
-use crate::base::rng::SystemRng;
+use crate::{Api, Readiness, endpoint as whole};
 use poem::endpoint::BoxEndpoint;
 use poem::http::{Method, Uri};
 use serde_json::Value;
 use std::sync::Arc;
+use tertulia_base::clock::SystemClock;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits;
+use tertulia_base::rng::SystemRng;
 use tokio::sync::watch;
 
 const PASSWORD: &str = "correct-horse";
@@ -22,17 +22,17 @@ struct Client {
 impl Client {
     fn stranger() -> Self {
         let api = Api {
-            broker: crate::broker::testing::broker(),
+            broker: tertulia_broker::testing::broker(),
             node: NodeId(7),
             ready: watch::channel(Readiness::Ready).1,
             metrics: Arc::new(String::new),
             rng: Arc::new(SystemRng),
             clock: Arc::new(SystemClock),
             max_body_bytes: limits::BODY_BYTES_MAX,
-            metrics_access: crate::config::MetricsAccess::Local,
+            metrics_access: crate::MetricsAccess::Local,
             cors_origins: Vec::new(),
             trusted_proxies: Vec::new(),
-            spawn: Arc::new(crate::base::seams::SystemSpawn),
+            spawn: Arc::new(tertulia_base::seams::SystemSpawn),
         };
         Self { api: Arc::new(whole(api)), credentials: None }
     }

@@ -1,23 +1,23 @@
 //! Server-sent events: one stream, one consumer. Its messages are settled by the other routes.
 
 use super::PushSlot;
-use crate::api::auth::Auth;
-use crate::api::body::EventStream;
-use crate::api::dto::messages::ReceivedMessage;
-use crate::api::params::{
+use crate::auth::Auth;
+use crate::body::EventStream;
+use crate::dto::messages::ReceivedMessage;
+use crate::params::{
     InFlightMax, LeaseSeconds, Path, Query, QueueSegment, SubscriptionSegment, TopicSegment,
 };
-use crate::api::problem::Problem;
-use crate::base::limits;
-use crate::base::memory::charged;
-use crate::base::seams::long_work;
-use crate::broker::messages::consumers::ConsumerTerms;
-use crate::broker::{Consumer, End, Farewell, FlowControl, SourceName};
+use crate::problem::Problem;
 use bytes::Bytes;
 use futures_util::Stream;
 use poem::Body;
 use poem_openapi::OpenApi;
 use std::io;
+use tertulia_base::limits;
+use tertulia_base::memory::charged;
+use tertulia_base::seams::long_work;
+use tertulia_broker::messages::consumers::ConsumerTerms;
+use tertulia_broker::{Consumer, End, Farewell, FlowControl, SourceName};
 
 /// The handlers of `…/stream`.
 pub struct Streams;

@@ -2,17 +2,17 @@
 
 use super::PushSlot;
 use super::event_stream::closing_event;
-use crate::api::auth::Auth;
-use crate::api::body::EventStream;
-use crate::api::dto::backlogs::Sample;
-use crate::api::dto::operations::ClusterView;
-use crate::api::problem::Problem;
-use crate::broker::End;
-use crate::broker::backlogs::Watcher;
+use crate::auth::Auth;
+use crate::body::EventStream;
+use crate::dto::backlogs::Sample;
+use crate::dto::operations::ClusterView;
+use crate::problem::Problem;
 use bytes::Bytes;
 use poem::Body;
 use poem_openapi::OpenApi;
 use serde::Serialize;
+use tertulia_broker::End;
+use tertulia_broker::backlogs::Watcher;
 
 /// The handler of `/events`.
 pub struct Events;

@@ -1,22 +1,22 @@
 //! The WebSocket's frames: JSON texts, checked like the bodies of the REST routes, and answered
 //! with the same bodies and problems.
 
-use crate::api::body::decode;
-use crate::api::codes;
-use crate::api::dto::messages::{OutgoingMessage, ReceivedMessage, SendRequest};
-use crate::api::dto::objects::objects;
-use crate::api::dto::present;
-use crate::api::dto::scalars::Secret;
-use crate::api::dto::settlements::{REASON, ReleaseOutcome};
-use crate::api::dto::validate::{Bound, Constraint, Faults, Validate, bound};
-use crate::api::params::IdempotencyKey;
-use crate::api::problem::Problem;
-use crate::base::limits;
-use crate::base::names::{QueueName, SubscriptionName, TopicName};
-use crate::broker::SourceName;
+use crate::body::decode;
+use crate::codes;
+use crate::dto::messages::{OutgoingMessage, ReceivedMessage, SendRequest};
+use crate::dto::objects::objects;
+use crate::dto::present;
+use crate::dto::scalars::Secret;
+use crate::dto::settlements::{REASON, ReleaseOutcome};
+use crate::dto::validate::{Bound, Constraint, Faults, Validate, bound};
+use crate::params::IdempotencyKey;
+use crate::problem::Problem;
 use serde::de::{self, DeserializeOwned, IgnoredAny, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
+use tertulia_base::limits;
+use tertulia_base::names::{QueueName, SubscriptionName, TopicName};
+use tertulia_broker::SourceName;
 
 /// Characters of a `ref` that is a text.
 const REF_CHARS_MAX: usize = 128;
@@ -301,10 +301,10 @@ struct AnswerFrame<'a, T> {
 /// What an operation answers: a status and its body's JSON type.
 pub(super) enum FrameResult {
     Done,
-    Sent(crate::api::dto::messages::SendResponse),
-    Published(crate::api::dto::publish::PublishResponse),
+    Sent(crate::dto::messages::SendResponse),
+    Published(crate::dto::publish::PublishResponse),
     Consumer(ConsumerName),
-    Lease(crate::api::dto::settlements::LeaseView),
+    Lease(crate::dto::settlements::LeaseView),
 }
 
 /// The answer to `subscribe`.
@@ -369,7 +369,7 @@ pub(super) const CLOSING: &str = r#"{"event":"closing"}"#;
 
 /// The problem of an operation that took too long: it may have happened.
 pub(super) fn too_late() -> Problem {
-    Problem::not_enough_replicas(Some(crate::broker::refusal::Outcome::Unknown))
+    Problem::not_enough_replicas(Some(tertulia_broker::refusal::Outcome::Unknown))
 }
 
 /// A consumer that this connection does not have.

@@ -1,6 +1,6 @@
 //! The request that opens a WebSocket.
 
-use crate::api::problem::Problem;
+use crate::problem::Problem;
 use poem::Request;
 use poem::http::HeaderMap;
 

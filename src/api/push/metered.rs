@@ -1,12 +1,12 @@
 //! A WebSocket's bytes, charged to its client's account while they are read.
 
-use crate::base::limits;
-use crate::base::memory::{Account, MemoryFull, Reservation};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use tertulia_base::limits;
+use tertulia_base::memory::{Account, MemoryFull, Reservation};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
@@ -162,7 +162,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::memory::Memory;
+    use tertulia_base::memory::Memory;
     use tokio::io::{DuplexStream, duplex};
 
     const MAX: usize = 1 << 20;

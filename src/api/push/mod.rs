@@ -11,10 +11,10 @@ mod operations;
 pub mod websocket;
 
 use super::problem::Problem;
-use crate::base::ids::UserId;
-use crate::base::limits;
-use crate::base::shares::{Share, Shares};
-use crate::broker::refusal::Refusal;
+use tertulia_base::ids::UserId;
+use tertulia_base::limits;
+use tertulia_base::shares::{Share, Shares};
+use tertulia_broker::refusal::Refusal;
 
 /// The node's places for open streams and connections: they hold no slot of those for requests.
 pub struct PushSlots(Shares<UserId>);

@@ -2,14 +2,14 @@
 //! the same answers and problems.
 
 use super::frames::{self, FrameResult, Op};
-use crate::api::dto::settlements::{LeaseView, release};
-use crate::api::problem::Problem;
-use crate::api::resources::messages::judge_batch;
-use crate::api::resources::settlements::settle_one;
-use crate::api::resources::topic_messages::judge_published;
-use crate::broker::refusal::Refusal;
-use crate::broker::{Action, Broker, Caller, Durability, Settlement};
+use crate::dto::settlements::{LeaseView, release};
+use crate::problem::Problem;
+use crate::resources::messages::judge_batch;
+use crate::resources::settlements::settle_one;
+use crate::resources::topic_messages::judge_published;
 use std::sync::Arc;
+use tertulia_broker::refusal::Refusal;
+use tertulia_broker::{Action, Broker, Caller, Durability, Settlement};
 
 /// What a route calls a header is a field of the frame.
 fn about_frame(refusal: Refusal) -> Problem {

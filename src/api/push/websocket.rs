@@ -6,18 +6,11 @@ use super::groups::Groups;
 use super::handshake::{PROTOCOL, check, not_a_websocket};
 use super::metered::{self, Incoming, Metered};
 use super::operations::perform;
-use crate::api::auth::identify;
-use crate::api::context::Here;
-use crate::api::problem::{Problem, from_error};
-use crate::base::limits;
-use crate::base::memory::{Account, MemoryFull, Reservation};
-use crate::base::seams::long_work;
-use crate::broker::Caller;
-use crate::broker::messages::consumers::{ConsumerTerms, Handle};
-use crate::broker::refusal::Refusal;
-use crate::broker::{Consumer, End, Farewell, FlowControl, ReceivedMessage};
+use crate::auth::identify;
+use crate::context::Here;
 use crate::httpd::in_flight::{InFlight, TooManyRequests, Working};
 use crate::httpd::upgraded::Upgrades;
+use crate::problem::{Problem, from_error};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -25,6 +18,13 @@ use poem::http::StatusCode;
 use poem::http::header::{CONNECTION, UPGRADE};
 use poem::{OnUpgrade, Request, Response, Upgraded};
 use std::collections::BTreeMap;
+use tertulia_base::limits;
+use tertulia_base::memory::{Account, MemoryFull, Reservation};
+use tertulia_base::seams::long_work;
+use tertulia_broker::Caller;
+use tertulia_broker::messages::consumers::{ConsumerTerms, Handle};
+use tertulia_broker::refusal::Refusal;
+use tertulia_broker::{Consumer, End, Farewell, FlowControl, ReceivedMessage};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -175,7 +175,7 @@ async fn hello(socket: &mut Socket, here: &Here) -> Result<AdmittedCaller, Close
             .authenticate_bearer(hello.token.as_str(), here.origin())
             .await
             .map_err(Problem::from),
-        Ok(_) => Err(crate::api::problem::no_credentials()),
+        Ok(_) => Err(crate::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
     let leaving = if caller.is_ok() { CloseReason::Full } else { CloseReason::Unauthenticated };

@@ -1,13 +1,13 @@
 //! API keys: make, list, delete.
 
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
-use crate::api::dto::scalars::Secret;
-use crate::api::params::{ApiKeySegment, Cursor, Limit, Path, Query};
-use crate::api::problem::Problem;
-use crate::protocol::record::Right;
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
+use crate::dto::scalars::Secret;
+use crate::params::{ApiKeySegment, Cursor, Limit, Path, Query};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_protocol::record::Right;
 
 /// The handlers of `/api-keys`.
 pub struct ApiKeys;

@@ -1,15 +1,15 @@
 //! Counts of many queues at once, and their history.
 
-use crate::api::auth::Auth;
-use crate::api::body::JsonResponse;
-use crate::api::dto::backlogs::{BacklogKind, BacklogPage, BacklogSort, History};
-use crate::api::params::{
+use crate::auth::Auth;
+use crate::body::JsonResponse;
+use crate::dto::backlogs::{BacklogKind, BacklogPage, BacklogSort, History};
+use crate::params::{
     Cursor, Limit, Path, Query, QueueSegment, Search, SubscriptionSegment, TopicSegment,
 };
-use crate::api::problem::Problem;
-use crate::broker::Source;
-use crate::broker::backlogs::{BacklogQuery, Subject};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::Source;
+use tertulia_broker::backlogs::{BacklogQuery, Subject};
 
 /// The handlers of `/backlogs` and `…/history`.
 pub struct BacklogRoutes;

@@ -1,19 +1,19 @@
 //! Messages by hand: look at one, delete it, redrive, move. What shares its path with sends is there.
 
 use super::settlements::end_lease;
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::browse::{
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MoveRequest, RedriveRequest, RedriveResult,
     RescheduleRequest, RescheduleResult,
 };
-use crate::api::dto::scalars::Time;
-use crate::api::dto::settlements::ReleaseRequest;
-use crate::api::params::{MessageSegment, Path, QueueSegment};
-use crate::api::problem::Problem;
-use crate::broker::messages::browse;
-use crate::broker::{Page, Source};
+use crate::dto::scalars::Time;
+use crate::dto::settlements::ReleaseRequest;
+use crate::params::{MessageSegment, Path, QueueSegment};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::messages::browse;
+use tertulia_broker::{Page, Source};
 
 /// The handlers of `/queues/{queue}/messages/{message_id}`, `…/redrives` and `…/moves`.
 pub struct Browsing;

@@ -1,12 +1,12 @@
 //! Grants: who else may do what with a queue.
 
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::grants::{GrantPage, GrantRequest, GrantView};
-use crate::api::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
-use crate::api::problem::Problem;
-use crate::protocol::record::Right;
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::grants::{GrantPage, GrantRequest, GrantView};
+use crate::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_protocol::record::Right;
 
 /// The handlers of `/queues/{queue}/grants`.
 pub struct QueueGrantRoutes;

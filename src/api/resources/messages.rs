@@ -1,21 +1,21 @@
 //! Messages: send, receive, and what shares their paths.
 
 use super::browse::page_of;
-use crate::api::auth::Auth;
-use crate::api::body::{JsonBody, JsonResponse};
-use crate::api::dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
-use crate::api::dto::messages::{
+use crate::auth::Auth;
+use crate::body::{JsonBody, JsonResponse};
+use crate::dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
+use crate::dto::messages::{
     Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
     SendResult,
 };
-use crate::api::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
-use crate::api::problem::{FieldError, Problem};
-use crate::api::trace::traced;
-use crate::base::limits;
-use crate::broker::{self, Source};
 use crate::httpd::in_flight::InFlight;
+use crate::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
+use crate::problem::{FieldError, Problem};
+use crate::trace::traced;
 use poem_openapi::OpenApi;
 use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_broker::{self as broker, Source};
 
 /// The handlers of `/queues/{queue}/messages` and `/queues/{queue}/leases`.
 pub struct MessageRoutes;
@@ -123,9 +123,7 @@ pub(super) async fn receive_from(
 
 /// A batch of which something is stored is a success that tells of each message. One of which
 /// nothing is stored never is: it is the problem of its first message, and tells of each.
-pub(in crate::api) fn judge_batch(
-    results: Vec<broker::SendResult>,
-) -> Result<SendResponse, Problem> {
+pub(crate) fn judge_batch(results: Vec<broker::SendResult>) -> Result<SendResponse, Problem> {
     let judged = results.into_iter().enumerate();
     let judged: Vec<_> = judged.map(|(i, result)| SendResult::new(i, result.status)).collect();
     let failed_count = judged.iter().filter(|(_, problem)| problem.is_some()).count();
@@ -148,8 +146,7 @@ pub(super) fn all_failed(problems: Vec<Problem>, field: impl Fn(usize) -> String
     let errors = Some(errors.collect());
     let unknown = problems.iter().find(|problem| problem.outcome.as_deref() == Some("unknown"));
     let worst = unknown.or(problems.first()).cloned();
-    let worst =
-        worst.unwrap_or_else(|| Problem::new(crate::api::codes::INTERNAL, "internal error"));
+    let worst = worst.unwrap_or_else(|| Problem::new(crate::codes::INTERNAL, "internal error"));
     Problem { errors, ..worst }
 }
 
@@ -157,8 +154,8 @@ pub(super) fn all_failed(problems: Vec<Problem>, field: impl Fn(usize) -> String
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::broker::SendStatus;
-    use crate::broker::refusal::Refusal;
+    use tertulia_broker::SendStatus;
+    use tertulia_broker::refusal::Refusal;
 
     fn result(status: SendStatus) -> broker::SendResult {
         broker::SendResult { status }

@@ -1,11 +1,11 @@
 //! The node's state, for those who run it.
 
-use crate::api::auth::Auth;
-use crate::api::body::{Exposition, JsonBody, JsonResponse};
-use crate::api::context::Here;
-use crate::api::dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
-use crate::api::dto::operations::{ClusterView, Liveness, Readiness, WorkerPage, WorkerView};
-use crate::api::problem::Problem;
+use crate::auth::Auth;
+use crate::body::{Exposition, JsonBody, JsonResponse};
+use crate::context::Here;
+use crate::dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
+use crate::dto::operations::{ClusterView, Liveness, Readiness, WorkerPage, WorkerView};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
 
 /// The handlers at the root.
@@ -64,6 +64,6 @@ impl OperationRoutes {
     /// Numbers about the node, in Prometheus' text format
     #[oai(path = "/metrics", method = "get", operation_id = "get_metrics")]
     async fn metrics(&self, request: &poem::Request) -> Result<Exposition, Problem> {
-        crate::api::exposition::render(request).await.map(Exposition)
+        crate::exposition::render(request).await.map(Exposition)
     }
 }

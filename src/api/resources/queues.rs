@@ -1,13 +1,13 @@
 //! Queues: declare, look up, change, delete.
 
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::queues::{DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView};
-use crate::api::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
-use crate::api::problem::Problem;
-use crate::broker::{Deleted, Entry, Messages};
-use crate::protocol::record::Queue;
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::queues::{DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView};
+use crate::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::{Deleted, Entry, Messages};
+use tertulia_protocol::record::Queue;
 
 /// The handlers of `/queues`.
 pub struct Queues;

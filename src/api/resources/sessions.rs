@@ -1,13 +1,13 @@
 //! Sessions: log in, list, log out.
 
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::context::Here;
-use crate::api::dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
-use crate::api::params::{Cursor, Limit, Path, Query, SessionSegment};
-use crate::api::problem::Problem;
-use crate::broker::{Credential, SessionTerms};
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::context::Here;
+use crate::dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
+use crate::params::{Cursor, Limit, Path, Query, SessionSegment};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::{Credential, SessionTerms};
 
 /// The handlers of `/sessions`.
 pub struct Sessions;

@@ -1,17 +1,17 @@
 //! Settling leases: acknowledge, extend, release.
 
 use super::messages::all_failed;
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::codes;
-use crate::api::dto::settlements::{
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::codes;
+use crate::dto::settlements::{
     LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
     SettlementResult, judge, release,
 };
-use crate::api::params::{Path, QueueSegment, ReceiptSegment};
-use crate::api::problem::Problem;
-use crate::broker::{Action, Broker, Caller, ExtendedLease, Fault, Refusal, Settlement, Source};
+use crate::params::{Path, QueueSegment, ReceiptSegment};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::{Action, Broker, Caller, ExtendedLease, Fault, Refusal, Settlement, Source};
 
 /// The handlers of `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
 pub struct Settlements;
@@ -141,7 +141,7 @@ pub(super) async fn extend_one(
 }
 
 /// Settles one lease.
-pub(in crate::api) async fn settle_one(
+pub(crate) async fn settle_one(
     broker: &Broker,
     by: &Caller,
     source: Source<'_>,

@@ -1,15 +1,15 @@
 //! Subscriptions: declare, look up, change, delete.
 
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::subscriptions::{
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::subscriptions::{
     SubscriptionConfig, SubscriptionPage, SubscriptionView, TrialRequest, TrialResult,
 };
-use crate::api::params::{Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment};
-use crate::api::problem::Problem;
-use crate::broker::Entry;
-use crate::protocol::record::Subscription;
+use crate::params::{Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::Entry;
+use tertulia_protocol::record::Subscription;
 
 /// The handlers of `/topics/{topic}/subscriptions`.
 pub struct Subscriptions;

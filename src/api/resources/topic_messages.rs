@@ -3,33 +3,31 @@
 use super::browse::{page_of, whole};
 use super::messages::{judge_batch, receive_from};
 use super::settlements::{end_lease, extend_one, settle_all, settle_one};
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::browse::{
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
     RedriveResult,
 };
-use crate::api::dto::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
-use crate::api::dto::publish::PublishResponse;
-use crate::api::dto::settlements::{
+use crate::dto::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
+use crate::dto::publish::PublishResponse;
+use crate::dto::settlements::{
     LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse, release,
 };
-use crate::api::params::{
+use crate::params::{
     Cursor, IdempotencyKey, Limit, MessageSegment, Path, Query, ReceiptSegment, RequireRoute,
     SubscriptionSegment, TopicSegment,
 };
-use crate::api::problem::Problem;
-use crate::api::trace::traced;
-use crate::broker::{Action, PublishResult, Settlement, Source};
+use crate::problem::Problem;
+use crate::trace::traced;
 use poem_openapi::OpenApi;
+use tertulia_broker::{Action, PublishResult, Settlement, Source};
 
 /// The handlers of `/topics/{topic}/messages` and `/topics/{topic}/subscriptions/{subscription}/…`.
 pub struct TopicMessages;
 
 /// The same as for a batch that was sent.
-pub(in crate::api) fn judge_published(
-    published: Vec<PublishResult>,
-) -> Result<PublishResponse, Problem> {
+pub(crate) fn judge_published(published: Vec<PublishResult>) -> Result<PublishResponse, Problem> {
     let matched = published.iter().map(|published| published.matched).collect();
     let results = published.into_iter().map(|published| published.result).collect();
     Ok(PublishResponse::new(judge_batch(results)?, matched))

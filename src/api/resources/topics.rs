@@ -1,16 +1,16 @@
 //! Topics: declare, look up, change, delete; and who else may use them.
 
-use crate::api::auth::Auth;
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::grants::{GrantPage, GrantRequest, GrantView};
-use crate::api::dto::topics::{TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicView};
-use crate::api::params::{
+use crate::auth::Auth;
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::grants::{GrantPage, GrantRequest, GrantView};
+use crate::dto::topics::{TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicView};
+use crate::params::{
     Cursor, GranteeSegment, IfMatch, Limit, Owner, Path, Prefix, Query, TopicSegment,
 };
-use crate::api::problem::Problem;
-use crate::broker::Entry;
-use crate::protocol::record::{Right, Topic};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::Entry;
+use tertulia_protocol::record::{Right, Topic};
 
 /// The handlers of `/topics`.
 pub struct Topics;

@@ -1,15 +1,15 @@
 //! Users: register, look up, change, delete.
 
-use crate::api::auth::{Auth, Visitor};
-use crate::api::body::{Empty, JsonBody, JsonResponse};
-use crate::api::dto::scalars::Secret;
-use crate::api::dto::users::{Owned, Registration, UserPage, UserPatch, UserView};
-use crate::api::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
-use crate::api::problem::Problem;
-use crate::base::names::UserName;
-use crate::broker;
-use crate::protocol::record::{Quotas, User};
+use crate::auth::{Auth, Visitor};
+use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::dto::scalars::Secret;
+use crate::dto::users::{Owned, Registration, UserPage, UserPatch, UserView};
+use crate::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
+use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_base::names::UserName;
+use tertulia_broker as broker;
+use tertulia_protocol::record::{Quotas, User};
 
 /// The handlers of `/users`.
 pub struct Users;

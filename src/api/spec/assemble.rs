@@ -5,10 +5,10 @@ use super::examples;
 use super::links;
 use super::operations::{Needs, OPERATIONS, Operation, TAGS};
 use super::{TITLE, VERSION};
-use crate::api::codes::{self, Code};
-use crate::api::dto;
-use crate::api::problem::{self, Problem};
-use crate::api::resources::RESOURCES;
+use crate::codes::{self, Code};
+use crate::dto;
+use crate::problem::{self, Problem};
+use crate::resources::RESOURCES;
 use poem_openapi::OpenApiService;
 use poem_openapi::registry::Registry;
 use poem_openapi::types::Type;
@@ -93,7 +93,7 @@ impl Take for Value {
 }
 
 /// A value of the document, fields in their order.
-pub(in crate::api) fn ordered(value: &impl Serialize) -> Value {
+pub(crate) fn ordered(value: &impl Serialize) -> Value {
     serde_yaml_ng::to_value(value).expect("the document is plain data")
 }
 
@@ -103,12 +103,12 @@ fn parsed(text: &str) -> Value {
 }
 
 /// A map of the document from pairs, in their order.
-pub(in crate::api) fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
+pub(crate) fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
     Value::Mapping(pairs.into_iter().map(|(key, value)| (key.into(), value)).collect())
 }
 
 /// What a document says of itself.
-pub(in crate::api) fn info(title: &str, description: &str) -> Value {
+pub(crate) fn info(title: &str, description: &str) -> Value {
     let url = "https://www.apache.org/licenses/LICENSE-2.0";
     map([
         ("title", title.into()),

@@ -3,9 +3,9 @@
 //! `sports`. Each request works as it stands on a fresh
 //! node; only receipts and ids have to be pasted.
 
-use crate::api::codes::{self, Code};
-use crate::api::problem::Problem;
-use crate::broker::refusal::{Fault, Outcome};
+use crate::codes::{self, Code};
+use crate::problem::Problem;
+use tertulia_broker::refusal::{Fault, Outcome};
 
 /// A request's id in examples.
 const REQUEST_ID: &str = "Zm9vYmFyYmF6cXV4MTIzNA";

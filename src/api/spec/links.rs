@@ -81,7 +81,7 @@ pub fn after(operation: &str) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::spec::operations;
+    use crate::spec::operations;
 
     #[test]
     fn links_lead_to_operations_and_fill_their_paths() {

@@ -5,8 +5,8 @@ mod table;
 
 pub use table::OPERATIONS;
 
-use crate::api::codes::{self, Code};
-use crate::base::limits;
+use crate::codes::{self, Code};
+use tertulia_base::limits;
 
 /// Who may do it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! From a request to its row.
 
 use super::operations::{DOCUMENTS, OPERATIONS, Operation};
-use crate::api::legacy;
+use crate::legacy;
 use std::borrow::Cow;
 use std::sync::LazyLock;
 

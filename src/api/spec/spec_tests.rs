@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used)]
 use super::operations::OPERATIONS;
 use super::*;
-use crate::api::body::decode;
-use crate::api::dto::{
+use crate::body::decode;
+use crate::dto::{
     api_keys, browse, grants, messages, queues, sessions, settlements, subscriptions, topics, users,
 };
 use serde_json::Value;
@@ -161,7 +161,7 @@ fn examples_fit_their_schemas() {
 
 #[test]
 fn request_examples_are_accepted() {
-    fn ok<T: serde::de::DeserializeOwned + crate::api::dto::validate::Validate>(operation: &str) {
+    fn ok<T: serde::de::DeserializeOwned + crate::dto::validate::Validate>(operation: &str) {
         let example = examples::request(operation).unwrap();
         decode::<T>(example.as_bytes()).map(drop).unwrap();
     }

@@ -4,23 +4,23 @@
 //! else ends with its user must not be deleted because of that.
 
 use super::Access;
-use crate::base::ids::UserId;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use tertulia_base::ids::UserId;
 
 /// How long a user's record must be missing, at a node that is up to date with the other members, before the
 /// user counts as deleted, in ms: longer than it takes to receive what the node has missed.
-pub(in crate::broker) const ABSENT_MS: u64 = 10_000;
+pub(crate) const ABSENT_MS: u64 = 10_000;
 /// How long a node remembers that a user's record is missing, in ms.
 const REMEMBERED_MS: u64 = 600_000;
 
 /// Users that other records name but that have no record here, and since when, on the boot-time clock in ms.
 #[derive(Default)]
-pub(in crate::broker) struct AbsentUsers(Mutex<BTreeMap<UserId, u64>>);
+pub(crate) struct AbsentUsers(Mutex<BTreeMap<UserId, u64>>);
 
 impl Access {
     /// Whether a user was deleted for certain. `false` may become `true` later, so callers ask again.
-    pub(in crate::broker) fn is_gone(&self, user: UserId) -> bool {
+    pub(crate) fn is_gone(&self, user: UserId) -> bool {
         if self.catalog.user_by_id(user).is_some() || self.catalog.is_partial() {
             return false;
         }

@@ -3,13 +3,13 @@
 use super::Access;
 use super::rights::right_words;
 use super::sessions::place;
-use crate::base::ids::ApiKeyId;
-use crate::base::limits::API_KEYS_PER_USER_MAX;
-use crate::broker::{BrokerResult, Caller, Credential, Page, Refusal};
-use crate::protocol::record::{ApiKey, Kind, Record, RecordKey, Right, Value};
-use crate::security::{Token, TokenKind};
+use crate::{BrokerResult, Caller, Credential, Page, Refusal};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::ids::ApiKeyId;
+use tertulia_base::limits::API_KEYS_PER_USER_MAX;
+use tertulia_protocol::record::{ApiKey, Kind, Record, RecordKey, Right, Value};
+use tertulia_security::{Token, TokenKind};
 
 /// Characters of an API key's name, at most.
 const NAME_CHARS_MAX: usize = 128;
@@ -140,10 +140,10 @@ fn check_name(name: &str) -> BrokerResult<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::clock::Clock as _;
-    use crate::base::limits::SWEEP_LATE_MS;
-    use crate::broker::UserPatch;
-    use crate::broker::testing::*;
+    use crate::UserPatch;
+    use crate::testing::*;
+    use tertulia_base::clock::Clock as _;
+    use tertulia_base::limits::SWEEP_LATE_MS;
 
     #[tokio::test]
     async fn a_key_is_its_user_until_it_is_deleted_or_expires() {

@@ -3,17 +3,17 @@
 
 use super::Access;
 use super::users::{HASHERS_BUSY, UserStanding, live, live_user, new_user, user_key};
-use crate::base::ids::{Generation, UserId};
-use crate::base::limits::REGISTER_TIME;
-use crate::base::names::UserName;
-use crate::broker::access::absent::ABSENT_MS;
-use crate::broker::audit::{Act, OK};
-use crate::broker::records::{Step, free_draft};
-use crate::broker::{BrokerResult, Outcome, Refusal, RequestOrigin};
-use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
+use crate::access::absent::ABSENT_MS;
+use crate::audit::{Act, OK};
+use crate::records::{Step, free_draft};
+use crate::{BrokerResult, Outcome, Refusal, RequestOrigin};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::limits::REGISTER_TIME;
+use tertulia_base::names::UserName;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
 
 /// The address of what the node does by itself.
 const THIS_NODE: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
@@ -105,7 +105,7 @@ impl Access {
     ///
     /// A node that has just joined, or was away, may not know of the administrators yet. So it chooses only
     /// once it is up to date, and replaces an earlier choice only after finding none for a while.
-    pub(in crate::broker) async fn appoint_first_admin(&self) -> BrokerResult<()> {
+    pub(crate) async fn appoint_first_admin(&self) -> BrokerResult<()> {
         if !self.lacks_admin() || !self.registers.fresh_within(REGISTER_TIME).await {
             self.without_admin_for_ms(false);
             return Ok(());

@@ -2,25 +2,24 @@
 
 use super::Access;
 use super::users::{live, live_user, user_key};
-use crate::base::ids::{Generation, UserId};
-use crate::broker::records::Step;
-use crate::broker::{BrokerResult, Outcome, Refusal};
-use crate::metadata::Draft;
-use crate::protocol::record::{Record, RecordKey, RecordState, User};
+use crate::records::Step;
+use crate::{BrokerResult, Outcome, Refusal};
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{Record, RecordKey, RecordState, User};
 
 /// The refusal of a change that would remove the last administrator.
-pub(in crate::broker) const NEEDS_ANOTHER: Refusal =
-    Refusal::Forbidden { needs: "another administrator" };
+pub(crate) const NEEDS_ANOTHER: Refusal = Refusal::Forbidden { needs: "another administrator" };
 
 /// Whether a user is an administrator that can log in.
-pub(in crate::broker) fn administers(user: &User) -> bool {
+pub(crate) fn administers(user: &User) -> bool {
     user.admin && !user.disabled
 }
 
 impl Access {
     /// Refuses when this user is the only enabled administrator that this node knows of.
-    pub(in crate::broker) fn require_another_admin(&self, user: &User) -> BrokerResult<()> {
+    pub(crate) fn require_another_admin(&self, user: &User) -> BrokerResult<()> {
         if administers(user) && self.catalog.count_admins() <= 1 {
             return Err(NEEDS_ANOTHER);
         }
@@ -35,7 +34,7 @@ impl Access {
     /// # Errors
     /// `Forbidden` when no administrator was left and the change was taken back, `NotEnoughReplicas` when it
     /// is not known whether one is left.
-    pub(in crate::broker) async fn keep_an_admin(
+    pub(crate) async fn keep_an_admin(
         &self,
         key: &RecordKey,
         before: &User,
@@ -67,7 +66,7 @@ impl Access {
     }
 
     /// Takes back a change of a user, or its deletion, unless the record has changed again since.
-    pub(in crate::broker) async fn restore_user(
+    pub(crate) async fn restore_user(
         &self,
         key: &RecordKey,
         before: &User,
@@ -97,7 +96,7 @@ impl Access {
 
     /// Replaces a user's record by what `next` makes of it, if another administrator is left then. Returns the
     /// user as it was and its new record.
-    pub(in crate::broker) async fn retire_user(
+    pub(crate) async fn retire_user(
         &self,
         key: &RecordKey,
         id: UserId,

@@ -3,16 +3,16 @@
 
 use super::rate_limits::Rates;
 use super::users::HASHERS_BUSY;
-use crate::base::limits;
-use crate::base::names::UserName;
-use crate::base::seams::Clock;
-use crate::base::shares::network_of;
-use crate::broker::BrokerResult;
-use crate::metadata::Registers;
+use crate::BrokerResult;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use tertulia_base::limits;
+use tertulia_base::names::UserName;
+use tertulia_base::seams::Clock;
+use tertulia_base::shares::network_of;
+use tertulia_metadata::Registers;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// What a node tells the others of a password that it has checked. Sent as postcard.
@@ -138,10 +138,10 @@ impl Turns {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::broker::testing::{HERE, PASSWORD, THERE, broker, broker_at, user};
-    use crate::broker::{Broker, Refusal};
-    use crate::metadata::testing::{MEMBERS, Nodes};
+    use crate::testing::{HERE, PASSWORD, THERE, broker, broker_at, user};
+    use crate::{Broker, Refusal};
     use futures_util::future::join_all;
+    use tertulia_metadata::testing::{MEMBERS, Nodes};
 
     fn stranger(last: u8) -> IpAddr {
         IpAddr::from([198, 51, 100, last])

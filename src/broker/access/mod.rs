@@ -14,15 +14,15 @@ pub mod users;
 
 use super::records::Records;
 use super::{BrokerParts, BrokerSettings};
-use crate::base::ids::UserId;
-use crate::base::limits;
-use crate::base::seams::{Clock, Rng};
-use crate::metadata::{Catalog, Layouts, Registers};
-use crate::security::{Keys, Passwords};
 use password_cache::BasicCache;
 use rate_limits::Rates;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
+use tertulia_base::ids::UserId;
+use tertulia_base::limits;
+use tertulia_base::seams::{Clock, Rng};
+use tertulia_metadata::{Catalog, Layouts, Registers};
+use tertulia_security::{Keys, Passwords};
 
 /// Knows the users and their credentials, and what each caller may do.
 pub struct Access {

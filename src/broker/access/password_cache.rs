@@ -4,21 +4,21 @@
 //! Every use looks up the user's current record. The address is part of it because a hit does not check the
 //! limits of failed logins: it must not answer guesses that these limits refuse.
 
-use crate::base::ids::UserId;
-use crate::base::limits::BASIC_CACHE_ENTRIES_MAX;
-use crate::base::rules::{Rule, rule_on};
-use crate::base::seams::Rng;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
+use tertulia_base::ids::UserId;
+use tertulia_base::limits::BASIC_CACHE_ENTRIES_MAX;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::seams::Rng;
 use zeroize::Zeroizing;
 
 /// A keyed hash of all that an entry says.
-pub(in crate::broker) type Checked = [u8; 32];
+pub(crate) type Checked = [u8; 32];
 
-pub(in crate::broker) struct BasicCache {
+pub(crate) struct BasicCache {
     /// Random per process: the entries are worth nothing outside it.
     key: Zeroizing<[u8; 32]>,
     entries: Mutex<CheckedPasswords>,
@@ -32,13 +32,13 @@ struct CheckedPasswords {
 }
 
 impl BasicCache {
-    pub(in crate::broker) fn new(rng: &dyn Rng) -> Self {
+    pub(crate) fn new(rng: &dyn Rng) -> Self {
         let mut key = Zeroizing::new([0; 32]);
         rng.fill(&mut *key);
         Self { key, entries: Mutex::default() }
     }
 
-    pub(in crate::broker) fn entry(
+    pub(crate) fn entry(
         &self,
         user: UserId,
         password_version: u64,
@@ -57,12 +57,12 @@ impl BasicCache {
         mac.finalize().into_bytes().into()
     }
 
-    pub(in crate::broker) fn knows(&self, entry: &Checked) -> bool {
+    pub(crate) fn knows(&self, entry: &Checked) -> bool {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).known.contains(entry)
     }
 
     /// Adds an entry, and drops the oldest one when the cache is full.
-    pub(in crate::broker) fn remember(&self, entry: Checked) {
+    pub(crate) fn remember(&self, entry: Checked) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         if !entries.known.insert(entry) {
             return;
@@ -79,8 +79,8 @@ impl BasicCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::rng::SystemRng;
     use std::net::Ipv4Addr;
+    use tertulia_base::rng::SystemRng;
 
     #[test]
     fn f21_an_entry_is_of_one_user_version_password_and_address() {

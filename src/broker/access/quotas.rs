@@ -1,9 +1,9 @@
 //! Quotas: limits that an administrator sets for one user.
 
 use super::Access;
-use crate::base::ids::UserId;
-use crate::broker::{BrokerResult, Caller, Refusal};
-use crate::protocol::record::{Kind, Quotas, Record, RecordKey};
+use crate::{BrokerResult, Caller, Refusal};
+use tertulia_base::ids::UserId;
+use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey};
 
 /// One of a user's quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub struct Limited {
 
 impl Limited {
     /// Refuses an amount that exceeds a quota.
-    pub(in crate::broker) fn allow(&self, quota: Quota, amount: u64) -> BrokerResult<()> {
+    pub(crate) fn allow(&self, quota: Quota, amount: u64) -> BrokerResult<()> {
         match quota.of(&self.quotas) {
             Some(limit) if amount > limit => Err(self.refusal(quota, limit)),
             _ => Ok(()),
@@ -98,7 +98,7 @@ impl Limited {
 
 impl Access {
     /// A user's quotas; `None`: it has none.
-    pub(in crate::broker) fn limited(&self, id: UserId) -> Option<Limited> {
+    pub(crate) fn limited(&self, id: UserId) -> Option<Limited> {
         let (name, record) = self.catalog.user_by_id(id)?;
         let quotas = record.user()?.quotas;
         (quotas != Quotas::default()).then(|| Limited { id, name: name.to_string(), quotas })
@@ -130,12 +130,12 @@ impl Access {
     }
 
     /// How many queues and topics a user owns.
-    pub(in crate::broker) fn count_owned(&self, user: UserId) -> u64 {
+    pub(crate) fn count_owned(&self, user: UserId) -> u64 {
         (self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user)) as u64
     }
 
     /// Refuses one more queue or topic to a user that has its quota of them.
-    pub(in crate::broker) fn allow_another_queue(&self, user: UserId) -> BrokerResult<()> {
+    pub(crate) fn allow_another_queue(&self, user: UserId) -> BrokerResult<()> {
         self.limited(user).map_or(Ok(()), |it| it.allow(Quota::Queues, self.count_owned(user) + 1))
     }
 }

@@ -1,9 +1,9 @@
 //! Rate limits: how often something may be tried in a window of time.
 
-use crate::base::limits::RATE_ENTRIES_MAX;
-use crate::broker::{BrokerResult, Refusal};
+use crate::{BrokerResult, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use tertulia_base::limits::RATE_ENTRIES_MAX;
 
 const MINUTE_MS: u64 = 60_000;
 

@@ -2,14 +2,14 @@
 
 use super::Access;
 use super::users::user_key;
-use crate::base::ids::UserId;
-use crate::base::names::QueueName;
-use crate::base::rules::{Rule, rule_on};
-use crate::broker::object::Object;
-use crate::broker::{BrokerResult, Caller, Credential, Refusal};
-use crate::protocol::record::{Grantee, Kind, RecordKey, Right, Session, User};
+use crate::object::Object;
+use crate::{BrokerResult, Caller, Credential, Refusal};
 use std::collections::BTreeSet;
 use std::slice::from_ref;
+use tertulia_base::ids::UserId;
+use tertulia_base::names::QueueName;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::record::{Grantee, Kind, RecordKey, Right, Session, User};
 
 /// A right as the API writes it.
 #[must_use]
@@ -25,7 +25,7 @@ pub fn right_name(right: Right) -> &'static str {
 }
 
 /// Rights as the audit writes them.
-pub(in crate::broker) fn right_words(rights: &BTreeSet<Right>) -> String {
+pub(crate) fn right_words(rights: &BTreeSet<Right>) -> String {
     rights.iter().map(|right| right_name(*right)).collect::<Vec<_>>().join(",")
 }
 
@@ -211,9 +211,9 @@ pub(crate) fn queue_name(name: &str) -> BrokerResult<QueueName> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::broker::testing::*;
-    use crate::broker::{Broker, QueueChange, UserPatch};
-    use crate::protocol::record::Queue;
+    use crate::testing::*;
+    use crate::{Broker, QueueChange, UserPatch};
+    use tertulia_protocol::record::Queue;
 
     fn set(rights: &[Right]) -> BTreeSet<Right> {
         rights.iter().copied().collect()
@@ -267,11 +267,7 @@ mod tests {
         broker.access.log_out_current(&session).await.unwrap();
         assert!(!broker.access.is_current(&session));
         assert!(broker.access.is_current(&second));
-        broker
-            .objects
-            .delete_user(&admin, "ana", crate::broker::Owned::Refuse, None)
-            .await
-            .unwrap();
+        broker.objects.delete_user(&admin, "ana", crate::Owned::Refuse, None).await.unwrap();
         assert!(!broker.access.is_current(&second));
     }
 
@@ -364,7 +360,7 @@ mod tests {
         let no_scope = Some(Refusal::OutOfScope { needs: "send" });
         assert_eq!(broker.objects.put_queue(&key, "new", change.clone()).await.err(), no_scope);
         broker.objects.put_topic(&ana, "t", Default::default()).await.unwrap();
-        let given = crate::broker::SubscriptionChange { dead_letter, ..Default::default() };
+        let given = crate::SubscriptionChange { dead_letter, ..Default::default() };
         assert_eq!(broker.objects.put_subscription(&key, "t", "s", &given).await.err(), no_scope);
         update(&ana).await.unwrap();
         assert!(update(&gus).await.is_ok(), "repeating what the owner has chosen gives nothing");

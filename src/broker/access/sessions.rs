@@ -2,21 +2,21 @@
 
 use super::Access;
 use super::users::{HASHERS_BUSY, user_key};
-use crate::base::ids::{Generation, SessionId, UserId};
-use crate::base::limits;
-use crate::base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
-use crate::base::names::UserName;
-use crate::base::shares::network_of;
-use crate::broker::audit::{self, Act};
-use crate::broker::cursors::{List, page_limit};
-use crate::broker::records::Step;
-use crate::broker::{BrokerResult, Caller, Credential, Page, Refusal, RequestOrigin};
-use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Record, RecordKey, RecordState, Session, User, Value};
-use crate::security::{Token, TokenKind};
+use crate::audit::{self, Act};
+use crate::cursors::{List, page_limit};
+use crate::records::Step;
+use crate::{BrokerResult, Caller, Credential, Page, Refusal, RequestOrigin};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::ids::{Generation, SessionId, UserId};
+use tertulia_base::limits;
+use tertulia_base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
+use tertulia_base::names::UserName;
+use tertulia_base::shares::network_of;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Session, User, Value};
+use tertulia_security::{Token, TokenKind};
 use tokio::sync::Notify;
 
 /// The shortest lifetime of a session, in seconds.
@@ -40,7 +40,7 @@ impl From<i32> for SessionTerms {
 
 /// Users with more sessions than allowed, and the signal that wakes the worker which ends them.
 #[derive(Default)]
-pub(in crate::broker) struct Crowded {
+pub(crate) struct Crowded {
     users: Mutex<BTreeSet<UserId>>,
     bell: Notify,
 }
@@ -293,7 +293,7 @@ impl Access {
 
     /// Checks a user name and a password, within the rate limits of the address and the name. Takes one
     /// scrypt even if there is no such user. Answers the user as checked. Refusals are logged as `event`.
-    pub(in crate::broker) async fn check_password(
+    pub(crate) async fn check_password(
         &self,
         name: &str,
         password: &str,
@@ -406,11 +406,7 @@ impl Access {
     }
 
     /// Creates the record of a credential. Its key is random, so no record can exist yet.
-    pub(in crate::broker) async fn create(
-        &self,
-        key: &RecordKey,
-        value: Value,
-    ) -> BrokerResult<()> {
+    pub(crate) async fn create(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
         let rng = &*self.rng;
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(_) => Err(Refusal::Internal),
@@ -424,7 +420,7 @@ impl Access {
     }
 
     /// A page of a short list that belongs to the caller, sorted by `order`.
-    pub(in crate::broker) fn page_of_own<T>(
+    pub(crate) fn page_of_own<T>(
         &self,
         kind: &[u8],
         by: &Caller,
@@ -446,7 +442,7 @@ impl Access {
 }
 
 /// The sort key of a user's credentials: the time of creation, then the public id.
-pub(in crate::broker) fn place(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
+pub(crate) fn place(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
     [&created_ms.to_be_bytes()[..], id].concat()
 }
 

@@ -2,22 +2,22 @@
 
 use super::Access;
 use super::quotas::QuotaChange;
-use crate::base::ids::{Generation, SessionId, UserId};
-use crate::base::names::UserName;
-use crate::base::shares::network_of;
-use crate::broker::audit::{Act, OK, note_refused};
-use crate::broker::cursors::{List, page_limit};
-use crate::broker::records::Step;
-use crate::broker::{
+use crate::RegistrationPolicy;
+use crate::audit::{Act, OK, note_refused};
+use crate::cursors::{List, page_limit};
+use crate::records::Step;
+use crate::{
     BrokerResult, Caller, Credential, Entry, Fault, Page, Refusal, RequestOrigin, check_if_match,
 };
-use crate::config::RegistrationPolicy;
-use crate::metadata::Draft;
-use crate::protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, User, Value};
 use std::net::IpAddr;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::{Generation, SessionId, UserId};
+use tertulia_base::names::UserName;
+use tertulia_base::shares::network_of;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, User, Value};
 use tokio::time::timeout;
 
 /// Characters of a password: `PASSWORD_CHARS.0` to `PASSWORD_CHARS.1`.
@@ -47,7 +47,7 @@ pub struct UserPatch {
 
 /// What a new user is from its first moment on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::broker) enum UserStanding {
+pub(crate) enum UserStanding {
     /// A user, and nothing else.
     Plain,
     /// It becomes the first administrator, if the cluster has none.
@@ -252,7 +252,7 @@ impl Access {
     }
 
     /// Frees the records of a deleted user's sessions and API keys.
-    pub(in crate::broker) async fn clear_credentials(&self, user: UserId) {
+    pub(crate) async fn clear_credentials(&self, user: UserId) {
         let all = self.catalog.sessions_of(user).into_iter().chain(self.catalog.api_keys_of(user));
         self.clear_away(all.map(|(key, _)| key).collect()).await;
     }
@@ -267,7 +267,7 @@ impl Access {
 
     /// The user named in the path, if it has the version `if_match` and the caller may see and change it:
     /// itself, or any user for an administrator.
-    pub(in crate::broker) async fn user_for(
+    pub(crate) async fn user_for(
         &self,
         by: &Caller,
         name: &str,
@@ -287,7 +287,7 @@ impl Access {
         Ok((name, record))
     }
 
-    pub(in crate::broker) async fn create_user(
+    pub(crate) async fn create_user(
         &self,
         name: &UserName,
         password: &str,
@@ -396,13 +396,11 @@ pub(crate) fn user_in_path(name: &str) -> BrokerResult<UserName> {
     UserName::parse(name).map_err(|e| Refusal::invalid("path.username", "name", e.to_string()))
 }
 
-pub(in crate::broker) fn live(generation: Generation, user: User) -> Draft {
+pub(crate) fn live(generation: Generation, user: User) -> Draft {
     Draft { generation, state: RecordState::Live, value: Value::User(user) }
 }
 
-pub(in crate::broker) fn live_user(
-    latest: Option<&Arc<Record>>,
-) -> BrokerResult<(&Arc<Record>, &User)> {
+pub(crate) fn live_user(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &User)> {
     let latest = latest.ok_or(Refusal::UserNotFound)?;
     Ok((latest, latest.user().ok_or(Refusal::UserNotFound)?))
 }
@@ -434,7 +432,7 @@ fn wrong_password() -> Refusal {
     Refusal::invalid("current_password", "wrong", "this is not the current password")
 }
 
-pub(in crate::broker) fn new_user(name: &str, password: &str) -> BrokerResult<UserName> {
+pub(crate) fn new_user(name: &str, password: &str) -> BrokerResult<UserName> {
     let parsed = UserName::parse(name);
     let bad_name = parsed.clone().err().map(|e| Fault::new("username", "name", e.to_string()));
     let bad_password = check_password_rule(name, password).err();

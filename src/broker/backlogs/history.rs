@@ -3,10 +3,10 @@
 //! Time runs in steps. A series gets a point only in a step in which it changes, so an idle queue costs one point.
 //! When there are too many points, neighbours are merged: curves get coarser, and sums of messages stay exact.
 
-use crate::base::ids::{Generation, NodeId};
-use crate::replication::operations::census::ReaderCounts;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_replication::operations::census::ReaderCounts;
 
 /// Steps that are kept.
 pub(super) const STEPS: u64 = 360;

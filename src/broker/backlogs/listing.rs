@@ -1,13 +1,13 @@
 //! The table of queues, topics and subscriptions: searched by name, sorted by counts, and paged.
 
 use super::{Backlogs, Sample, Told};
-use crate::base::ids::{Generation, UserId};
-use crate::broker::cursors::{List, page_limit};
-use crate::broker::objects::name_of;
-use crate::broker::{BrokerResult, Caller, Page};
-use crate::protocol::record::{Kind, Record, RecordKey, Right, Value};
+use crate::cursors::{List, page_limit};
+use crate::objects::name_of;
+use crate::{BrokerResult, Caller, Page};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_protocol::record::{Kind, Record, RecordKey, Right, Value};
 
 /// What a row of the table stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

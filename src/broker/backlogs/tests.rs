@@ -1,12 +1,12 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::objects::subscriptions::trial::Trial;
-use crate::broker::testing::{broker, broker_and_clock, fault, log_in, user};
-use crate::broker::{
+use crate::objects::subscriptions::trial::Trial;
+use crate::testing::{broker, broker_and_clock, fault, log_in, user};
+use crate::{
     Body, Broker, Credential, Durability, Messages, OutgoingMessage, QueueChange, ReceiveRequest,
     SubscriptionChange, TopicChange,
 };
-use crate::protocol::record::{Filter, Right};
+use tertulia_protocol::record::{Filter, Right};
 
 fn messages(count: usize) -> Vec<OutgoingMessage> {
     (0..count).map(|_| OutgoingMessage::of(Body::Text("x".into()))).collect()

@@ -2,21 +2,23 @@
 
 use super::ClusterControl;
 use super::layout_changes::AMEND_TRIES;
-use crate::base::ids::{Generation, NodeId};
-use crate::base::limits::HOMES;
-use crate::broker::refusal::Outcome;
-use crate::broker::{BrokerResult, Caller, Refusal};
-use crate::layout::changes::{ChangeKind, ChangePhase, LayoutOrder, LayoutTransition, Unfit};
-use crate::layout::placement::Placement;
-use crate::layout::seats::Seats;
-use crate::layout::view::View;
-use crate::membership::Members;
-use crate::metadata::layouts::InForce;
-use crate::metadata::{ChangeError, Draft};
-use crate::protocol::quorum::covers;
-use crate::protocol::record::{Kind as RecordKind, RecordKey, RecordState, Value};
+use crate::refusal::Outcome;
+use crate::{BrokerResult, Caller, Refusal};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::HOMES;
+use tertulia_metadata::layouts::InForce;
+use tertulia_metadata::{ChangeError, Draft};
+use tertulia_net::membership::Members;
+use tertulia_protocol::layout::changes::{
+    ChangeKind, ChangePhase, LayoutOrder, LayoutTransition, Unfit,
+};
+use tertulia_protocol::layout::placement::Placement;
+use tertulia_protocol::layout::seats::Seats;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::quorum::covers;
+use tertulia_protocol::record::{Kind as RecordKind, RecordKey, RecordState, Value};
 
 /// How long it may take until this node hears of one that was just started.
 const HEARSAY_TIME: Duration = Duration::from_secs(8);
@@ -25,7 +27,7 @@ const HEARSAY_TIME: Duration = Duration::from_secs(8);
 pub const AT_RISK_NAMED: usize = 100;
 
 /// The generation of the layout's record, which is created only once.
-pub(in crate::broker) const ONCE: Generation = Generation([0; 16]);
+pub(crate) const ONCE: Generation = Generation([0; 16]);
 
 /// An order, and how it is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,10 +130,7 @@ impl ClusterControl {
     }
 
     /// Orders a change of the layout without checking rights. Returns also whether something has changed.
-    pub(in crate::broker) async fn order_layout(
-        &self,
-        ordered: Ordered,
-    ) -> BrokerResult<(ChangeState, bool)> {
+    pub(crate) async fn order_layout(&self, ordered: Ordered) -> BrokerResult<(ChangeState, bool)> {
         for _ in 0..AMEND_TRIES {
             if let Some(done) = self.try_to_order(ordered).await? {
                 return Ok(done);
@@ -355,7 +354,7 @@ impl ClusterControl {
             view.sets().len() > 1 || view.replicas().iter().any(|node| view.has_to_copy(*node))
         };
         let moving: Vec<_> = placement.views(HOMES).filter(moves).collect();
-        let is_copied = |view: &&crate::layout::view::View| {
+        let is_copied = |view: &&tertulia_protocol::layout::view::View| {
             let mut copiers = view.replicas().into_iter().filter(|node| view.has_to_copy(*node));
             change.phase == ChangePhase::Joint || copiers.all(|node| change.copied.contains(&node))
         };

@@ -3,26 +3,26 @@
 
 use super::ClusterControl;
 use super::layout::ONCE;
-use crate::base::ids::{Generation, NodeId};
-use crate::base::limits::{
-    HANDOVER_IDLE_STREAMS_AT_ONCE, HANDOVER_PAUSE, HANDOVER_STREAMS_AT_ONCE, HOMES, REVOKE_TIME,
-};
-use crate::layout::changes::ChangePhase;
-use crate::layout::seats::Seats;
-use crate::metadata::layouts::InForce;
-use crate::metadata::{ChangeError, Draft};
-use crate::protocol::record::{RecordKey, RecordState, Value};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::repair::PeerCopy;
-use crate::telemetry::roster::Worker;
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::{
+    HANDOVER_IDLE_STREAMS_AT_ONCE, HANDOVER_PAUSE, HANDOVER_STREAMS_AT_ONCE, HOMES, REVOKE_TIME,
+};
+use tertulia_base::roster::Worker;
+use tertulia_metadata::layouts::InForce;
+use tertulia_metadata::{ChangeError, Draft};
+use tertulia_protocol::layout::changes::ChangePhase;
+use tertulia_protocol::layout::seats::Seats;
+use tertulia_protocol::record::{RecordKey, RecordState, Value};
+use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::repair::PeerCopy;
 use tokio::time::Instant;
 
 /// Attempts to change the layout when others change it at the same time.
-pub(in crate::broker) const AMEND_TRIES: usize = 16;
+pub(crate) const AMEND_TRIES: usize = 16;
 
 impl ClusterControl {
     /// Worker: follows each version of the layout. Runs for ever.
@@ -225,7 +225,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// Why it could not be decided, for people.
-    pub(in crate::broker) async fn amend_layout(
+    pub(crate) async fn amend_layout(
         &self,
         version: u64,
         amended: impl Fn(&Seats) -> Option<Seats>,

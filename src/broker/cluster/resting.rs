@@ -5,14 +5,14 @@
 
 use super::ClusterControl;
 use super::layout::Ordered;
-use crate::base::ids::NodeId;
-use crate::base::limits::{REST_AFTER, REST_PERIOD};
-use crate::layout::changes::LayoutOrder;
-use crate::metadata::layouts::InForce;
-use crate::telemetry::roster::Worker;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::{REST_AFTER, REST_PERIOD};
+use tertulia_base::roster::Worker;
+use tertulia_metadata::layouts::InForce;
+use tertulia_protocol::layout::changes::LayoutOrder;
 use tokio::time::Instant;
 
 /// Since when each absent member is away.
@@ -58,19 +58,19 @@ impl ClusterControl {
     }
 
     /// Whether neither calls nor gossip reach a member.
-    pub(in crate::broker) fn is_away(&self, node: NodeId) -> bool {
+    pub(crate) fn is_away(&self, node: NodeId) -> bool {
         let heard = self.cluster.members.borrow().get(&node).is_some_and(|it| it.is_alive);
         !heard && !self.coordinator.is_up(node)
     }
 
     /// Wakes this node if it rests, or cancels its rest if that is under way.
-    pub(in crate::broker) async fn wake(&self, now: &InForce) -> Result<(), String> {
+    pub(crate) async fn wake(&self, now: &InForce) -> Result<(), String> {
         let me = self.cluster.node;
         if now.seats.is_put_to_rest(me) { self.turn(LayoutOrder::Wake(me)).await } else { Ok(()) }
     }
 
     /// Corrects this node's zone in the layout if its settings name another one.
-    pub(in crate::broker) async fn locate(&self, now: &InForce) -> Result<(), String> {
+    pub(crate) async fn locate(&self, now: &InForce) -> Result<(), String> {
         let (node, zone) = (self.cluster.node, self.cluster.zone);
         let is_moved = now.seats.seat_of(node).is_some_and(|seat| seat.zone != zone);
         if !is_moved {

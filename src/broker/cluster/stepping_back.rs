@@ -3,16 +3,16 @@
 //! and has copied.
 
 use super::ClusterControl;
-use crate::base::ids::NodeId;
-use crate::base::limits::STEP_BACK_AFTER;
-use crate::layout::changes::ChangePhase;
-use crate::layout::view::View;
-use crate::metadata::layouts::InForce;
-use crate::protocol::quorum::reached;
-use crate::telemetry::roster::Worker;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::STEP_BACK_AFTER;
+use tertulia_base::roster::Worker;
+use tertulia_metadata::layouts::InForce;
+use tertulia_protocol::layout::changes::ChangePhase;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::quorum::reached;
 
 impl ClusterControl {
     /// Worker: takes a change of the layout back to its first phase if it costs a stream or record its

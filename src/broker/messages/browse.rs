@@ -2,15 +2,15 @@
 
 use super::Messaging;
 use super::sources::{Reading, Source};
-use crate::base::memory::Reservation;
-use crate::broker::cursors::{List, page_limit};
-use crate::broker::{BrokerResult, Caller, Outcome, Page, Refusal};
-use crate::message::envelope::{Content, DeathReason};
-use crate::protocol::record::Right;
-use crate::protocol::stream::{MessageId, Place, Standing};
-use crate::replication::operations::browse::{Browse, Seen};
-use crate::replication::operations::settle::Settled;
+use crate::cursors::{List, page_limit};
+use crate::{BrokerResult, Caller, Outcome, Page, Refusal};
 use std::sync::Arc;
+use tertulia_base::memory::Reservation;
+use tertulia_protocol::message::envelope::{Content, DeathReason};
+use tertulia_protocol::record::Right;
+use tertulia_protocol::stream::{MessageId, Place, Standing};
+use tertulia_replication::operations::browse::{Browse, Seen};
+use tertulia_replication::operations::settle::Settled;
 
 /// The state of a message, as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -288,7 +288,7 @@ fn span(ms: u64) -> String {
 }
 
 /// A count in the integer type of API answers.
-pub(in crate::broker) fn whole(count: u64) -> i64 {
+pub(crate) fn whole(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 

@@ -15,17 +15,17 @@
 use super::Messaging;
 use super::receipts::Receipt;
 use super::receive::{ReceiveRequest, ReceivedMessage, clamp};
-use crate::base::ids::{Generation, RequesterId, SubscriptionId};
-use crate::base::limits;
-use crate::base::memory::Reservation;
-use crate::broker::{Action, BrokerResult, Caller, Refusal};
-use crate::crdt::dot::Dot;
-use crate::protocol::op::{self, SettleAction, SettleItem};
-use crate::protocol::record::RecordState as Stage;
-use crate::replication::operations::settle::Settled;
+use crate::{Action, BrokerResult, Caller, Refusal};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_base::limits;
+use tertulia_base::memory::Reservation;
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::op::{self, SettleAction, SettleItem};
+use tertulia_protocol::record::RecordState as Stage;
+use tertulia_replication::operations::settle::Settled;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -54,7 +54,7 @@ fn key_of(receipt: &Receipt) -> LeaseKey {
 
 /// The consumers of this node by the leases they hold, to inform them of settlements.
 #[derive(Default)]
-pub(in crate::broker) struct LeaseHolders(Mutex<BTreeMap<LeaseKey, Weak<ConsumerState>>>);
+pub(crate) struct LeaseHolders(Mutex<BTreeMap<LeaseKey, Weak<ConsumerState>>>);
 
 impl LeaseHolders {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseKey, Weak<ConsumerState>>> {
@@ -165,12 +165,7 @@ impl Messaging {
     }
 
     /// Informs the consumer that holds a lease, if it is at this node, of what became of the lease.
-    pub(in crate::broker) fn tell_consumer(
-        &self,
-        receipt: &Receipt,
-        action: Action,
-        outcome: Settled,
-    ) {
+    pub(crate) fn tell_consumer(&self, receipt: &Receipt, action: Action, outcome: Settled) {
         let key = key_of(receipt);
         let consumer = self.consumers.lock().get(&key).and_then(Weak::upgrade);
         let Some(consumer) = consumer else { return };

@@ -1,11 +1,11 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::messages::sources::Source;
-use crate::broker::testing::{TestClock, broker_and_clock, log_in, user};
-use crate::broker::{Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
-use crate::protocol::op::ReleaseOutcome;
-use crate::protocol::record::Right;
+use crate::messages::sources::Source;
+use crate::testing::{TestClock, broker_and_clock, log_in, user};
+use crate::{Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
 use std::collections::BTreeSet;
+use tertulia_protocol::op::ReleaseOutcome;
+use tertulia_protocol::record::Right;
 
 struct World {
     broker: Arc<Broker>,
@@ -27,7 +27,7 @@ impl World {
         let messages = (0..count).map(message).collect();
         self.broker
             .messages
-            .send(&self.ana, "q", messages, crate::broker::Durability::Quorum, None)
+            .send(&self.ana, "q", messages, crate::Durability::Quorum, None)
             .await
             .unwrap();
     }
@@ -219,9 +219,9 @@ async fn r45_a_session_that_ends_ends_its_consumers_while_they_wait() {
 async fn a_new_password_ends_what_the_old_one_opened() {
     let world = world().await;
     assert!(world.broker.access.is_current(&world.ana));
-    let patch = crate::broker::UserPatch {
+    let patch = crate::UserPatch {
         password: Some("another horse".into()),
-        current_password: Some(crate::broker::testing::PASSWORD.into()),
+        current_password: Some(crate::testing::PASSWORD.into()),
         ..Default::default()
     };
     world.broker.access.update_user(&world.ana, "ana", patch, None).await.unwrap();
@@ -239,13 +239,13 @@ async fn a_stop_ends_it() {
 
 #[tokio::test]
 async fn a_subscription_is_consumed_and_given_back_and_paused() {
-    use crate::broker::{SubscriptionChange, TopicChange};
+    use crate::{SubscriptionChange, TopicChange};
     let World { broker, clock, ana } = world().await;
     let change = |paused| SubscriptionChange { paused: Some(paused), ..Default::default() };
     broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
     broker.objects.put_subscription(&ana, "t", "s", &change(false)).await.unwrap();
     let messages = ["1", "2"].map(|text| OutgoingMessage::of(Body::Text(text.into()))).into();
-    let durability = crate::broker::Durability::Quorum;
+    let durability = crate::Durability::Quorum;
     broker.messages.publish(&ana, "t", messages, durability, true, None).await.unwrap();
     let source = SourceName::Subscription { topic: "t".into(), name: "s".into() };
     let window = FlowControl::Credit(2);

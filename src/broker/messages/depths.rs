@@ -4,11 +4,11 @@
 //! while the cluster is sick. `expiry` loads the streams that have messages.
 
 use super::Messaging;
-use crate::base::limits::METRICS_QUEUES_MAX;
-use crate::broker::Caller;
-use crate::broker::objects::name_of;
-use crate::protocol::record::{Record, Value};
-use crate::replication::operations::census::ReaderCounts;
+use crate::Caller;
+use crate::objects::name_of;
+use tertulia_base::limits::METRICS_QUEUES_MAX;
+use tertulia_protocol::record::{Record, Value};
+use tertulia_replication::operations::census::ReaderCounts;
 
 /// The states in which messages are counted, in the order of [`Depth::messages`].
 pub const STATES: [&str; 4] = ["ready", "leased", "delayed", "dead"];

@@ -7,9 +7,9 @@ use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
 use super::settle::{Settlement, Verdict};
 use super::sources::Source;
-use crate::broker::{Action, BrokerResult, Caller, Outcome, Refusal, ReleaseOutcome};
-use crate::protocol::lease::Attempt;
-use crate::protocol::record::Right;
+use crate::{Action, BrokerResult, Caller, Outcome, Refusal, ReleaseOutcome};
+use tertulia_protocol::lease::Attempt;
+use tertulia_protocol::record::Right;
 
 impl Messaging {
     /// Releases a message whoever holds it. `release` says how; its receipt is not looked at.

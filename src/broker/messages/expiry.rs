@@ -2,15 +2,15 @@
 //! of purges.
 
 use super::Messaging;
-use crate::base::ids::{Generation, SubscriptionId};
-use crate::broker::{BrokerResult, Refusal};
-use crate::protocol::record::{Kind, Record, RecordKey, Value};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::settings;
-use crate::telemetry::roster::Worker;
+use crate::{BrokerResult, Refusal};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::roster::Worker;
+use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
+use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::replica::settings;
 
 /// How often the worker runs without being notified.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -84,7 +84,7 @@ impl Messaging {
 
     /// Does the upkeep that is left to do in a stream; none if it is gone. Returns whether something could
     /// not be leased or moved.
-    pub(in crate::broker) async fn attend(&self, generation: Generation) -> BrokerResult<bool> {
+    pub(crate) async fn attend(&self, generation: Generation) -> BrokerResult<bool> {
         let Some((key, record)) = self.catalog.stream_by_generation(generation) else {
             return Ok(false);
         };
@@ -115,7 +115,7 @@ impl Messaging {
 
     /// Drops expired messages at the head of some streams, beginning after a name. Returns where to go on:
     /// queues first, then topics.
-    pub(in crate::broker) async fn look_at_heads(
+    pub(crate) async fn look_at_heads(
         &self,
         after: Option<(Kind, Vec<u8>)>,
     ) -> Option<(Kind, Vec<u8>)> {

@@ -4,18 +4,18 @@
 //! left. The rights of the subscription's creator are checked at each forward.
 
 use super::Messaging;
-use crate::base::ids::{LinkId, SubscriptionId, UserId};
-use crate::base::names::QueueName;
-use crate::broker::object::Object;
-use crate::protocol::op;
-use crate::protocol::record::{Phase, Queue, Record, RecordKey, RecordState, Topic, Value};
-use crate::protocol::stream::MessageId;
-use crate::replication::maintenance::links::{Link, Tells};
-use crate::replication::operations::send::Stored;
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::object::Object;
 use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
+use tertulia_base::ids::{LinkId, SubscriptionId, UserId};
+use tertulia_base::names::QueueName;
+use tertulia_protocol::op;
+use tertulia_protocol::record::{Phase, Queue, Record, RecordKey, RecordState, Topic, Value};
+use tertulia_protocol::stream::MessageId;
+use tertulia_replication::maintenance::links::{Link, Tells};
+use tertulia_replication::operations::send::Stored;
+use tertulia_replication::quorum::coordinator::StreamRef;
 
 /// Messages moved in one batch.
 const CHUNK: usize = 100;
@@ -36,7 +36,7 @@ impl Messaging {
         let (_, queue_record) = self.catalog.stream_by_generation(target.generation)?;
         let queue =
             Queue::of(&queue_record.value).filter(|_| queue_record.state == RecordState::Live)?;
-        let name = crate::broker::objects::name_of(key);
+        let name = crate::objects::name_of(key);
         let (topic_name, _) = name.split_once('/')?;
         Some(Link {
             id: LinkId(record.generation.0),
@@ -55,7 +55,7 @@ impl Messaging {
 
     /// Forwards what was just published along all links of its topic. What meets an obstacle is
     /// left to the worker.
-    pub(in crate::broker) async fn forward_published(
+    pub(crate) async fn forward_published(
         &self,
         record: &Record,
         topic: &Topic,
@@ -84,7 +84,7 @@ impl Messaging {
 
     /// Moves the messages that wait on the links of a topic. An obstacle on one link does not hold up the
     /// others; the first obstacle is returned.
-    pub(in crate::broker) async fn forward_left(
+    pub(crate) async fn forward_left(
         &self,
         record: &Record,
         topic: &Topic,
@@ -172,7 +172,7 @@ impl Messaging {
 
     /// The links that move a stream's dead messages to their dead-letter queues.
     fn death_links(&self, key: &RecordKey, record: &Record, source: &StreamRef) -> Vec<Link> {
-        let name = crate::broker::objects::name_of(key);
+        let name = crate::objects::name_of(key);
         match &record.value {
             Value::Queue(queue) => {
                 let link = queue.config.dead_letter.as_ref().and_then(|target| {
@@ -185,7 +185,7 @@ impl Messaging {
                 let link = |(key, it): &(RecordKey, Arc<Record>)| {
                     let subscription = it.subscription()?;
                     let target = subscription.config.dead_letter.as_ref()?;
-                    let at = (crate::broker::objects::name_of(key), subscription.owner);
+                    let at = (crate::objects::name_of(key), subscription.owner);
                     self.death_link(source.clone(), SubscriptionId::of(it.generation), at, target)
                 };
                 self.catalog.subscriptions_of(record.generation).iter().filter_map(link).collect()
@@ -197,7 +197,7 @@ impl Messaging {
     /// Moves dead messages to their dead-letter queues. Those that cannot be moved stay where they are
     /// [R33]. Returns whether there are any: the worker then pauses, as the attempt itself notifies it
     /// again at once.
-    pub(in crate::broker) async fn move_dead(
+    pub(crate) async fn move_dead(
         &self,
         key: &RecordKey,
         record: &Record,
@@ -216,7 +216,7 @@ impl Messaging {
     }
 
     /// Notes every topic with links for the worker, which finds what a crash left between two streams.
-    pub(in crate::broker) fn note_links(&self) {
+    pub(crate) fn note_links(&self) {
         for (_, record) in self.catalog.linked() {
             if let Some(subscription) = record.subscription() {
                 self.coordinator.replica().left_over().note(subscription.topic);
@@ -226,7 +226,7 @@ impl Messaging {
 
     /// Whether the broker moves messages of a stream by itself. Such streams are checked from time to time,
     /// as their messages may have waited for a right or for space.
-    pub(in crate::broker) fn has_links(&self, record: &Record) -> bool {
+    pub(crate) fn has_links(&self, record: &Record) -> bool {
         let moves = |(_, it): &(RecordKey, Arc<Record>)| {
             it.subscription().is_some_and(|subscription| {
                 subscription.deliver_to.is_some() || subscription.config.dead_letter.is_some()

@@ -8,13 +8,13 @@ use super::browse::whole;
 use super::redrive::{Letters, PAGE, RedriveReport};
 use super::requeue::successor;
 use super::sources::{Reading, Source};
-use crate::base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
-use crate::broker::{BrokerResult, Caller, Refusal};
-use crate::protocol::record::{Ending, Right};
-use crate::protocol::stream::Standing;
-use crate::replication::operations::browse::{Browse, Seen};
-use crate::replication::operations::send::Outgoing;
+use crate::{BrokerResult, Caller, Refusal};
 use std::collections::BTreeSet;
+use tertulia_base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
+use tertulia_protocol::record::{Ending, Right};
+use tertulia_protocol::stream::Standing;
+use tertulia_replication::operations::browse::{Browse, Seen};
+use tertulia_replication::operations::send::Outgoing;
 use tokio::time::Instant;
 
 /// The two queues of a move.

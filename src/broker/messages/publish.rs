@@ -2,10 +2,10 @@
 
 use super::Messaging;
 use super::send::{Durability, Intake, OutgoingMessage, SendResult, SendStatus};
-use crate::base::names::TopicName;
-use crate::broker::{Address, BrokerResult, Caller, Refusal};
-use crate::protocol::record::{Record, Right, Topic};
-use crate::replication::operations::send::{Sender, Stored};
+use crate::{Address, BrokerResult, Caller, Refusal};
+use tertulia_base::names::TopicName;
+use tertulia_protocol::record::{Record, Right, Topic};
+use tertulia_replication::operations::send::{Sender, Stored};
 
 /// How the publish of one message ended.
 #[derive(Clone, Debug)]

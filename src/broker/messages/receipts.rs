@@ -4,16 +4,16 @@
 use super::Messaging;
 use super::consumers::SourceName;
 use super::sources::{Address, Reading};
-use crate::base::encode::encode;
-use crate::base::ids::{Generation, RequesterId, SubscriptionId};
-use crate::base::limits::REGISTER_TIME;
-use crate::broker::objects::name_of;
-use crate::broker::{BrokerResult, Outcome, Refusal};
-use crate::protocol::op::{SettleAction, SettleItem};
-use crate::protocol::stream::Place;
-use crate::replication::operations::receive::Lease;
-use crate::security::ReceiptSealer;
+use crate::objects::name_of;
+use crate::{BrokerResult, Outcome, Refusal};
 use serde::{Deserialize, Serialize};
+use tertulia_base::encode::encode;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_base::limits::REGISTER_TIME;
+use tertulia_protocol::op::{SettleAction, SettleItem};
+use tertulia_protocol::stream::Place;
+use tertulia_replication::operations::receive::Lease;
+use tertulia_security::ReceiptSealer;
 
 /// Bytes of a receipt before it is sealed, about.
 const ROOM_BYTES: usize = 160;
@@ -56,7 +56,7 @@ impl Receipt {
     }
 
     /// The request to the replicas to settle the message.
-    pub(in crate::broker) fn item(&self, action: SettleAction) -> SettleItem {
+    pub(crate) fn item(&self, action: SettleAction) -> SettleItem {
         let Self { place, requester, counter, receive_count, failure_count, .. } = *self;
         SettleItem { place, requester, counter, receive_count, failure_count, action }
     }
@@ -98,12 +98,7 @@ impl Messaging {
         Ok(SourceName::Subscription { topic: topic.to_owned(), name: name.to_owned() })
     }
 
-    pub(in crate::broker) fn seal_receipt(
-        &self,
-        reading: &Reading,
-        lease: &Lease,
-        expires_ms: u64,
-    ) -> String {
+    pub(crate) fn seal_receipt(&self, reading: &Reading, lease: &Lease, expires_ms: u64) -> String {
         let receipt = Receipt {
             generation: reading.stream.generation,
             reader: reading.reader,
@@ -118,7 +113,7 @@ impl Messaging {
         receipt.seal(&self.receipts)
     }
 
-    pub(in crate::broker) fn open_receipt(&self, text: &str) -> Option<Receipt> {
+    pub(crate) fn open_receipt(&self, text: &str) -> Option<Receipt> {
         Receipt::open(&self.receipts, text)
     }
 }

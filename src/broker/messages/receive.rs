@@ -3,19 +3,19 @@
 
 use super::Messaging;
 use super::sources::{Reading, Source};
-use crate::base::ids::RequesterId;
-use crate::base::limits;
-use crate::base::memory::Reservation;
-use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
-use crate::message::envelope::Content;
-use crate::protocol::op::SettleAction;
-use crate::protocol::stream::MessageId;
-use crate::replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
-use crate::replication::operations::wait::Listening;
-use crate::replication::replica::stream_cell::Side;
+use crate::{BrokerResult, Caller, Outcome, Refusal};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::RequesterId;
+use tertulia_base::limits;
+use tertulia_base::memory::Reservation;
+use tertulia_protocol::message::envelope::Content;
+use tertulia_protocol::op::SettleAction;
+use tertulia_protocol::stream::MessageId;
+use tertulia_replication::operations::receive::{Delivery, Granted, ReceiveError, Wanted};
+use tertulia_replication::operations::wait::Listening;
+use tertulia_replication::replica::stream_cell::Side;
 use tokio::time::Instant;
 
 /// The refusal of a try that found messages and won none.
@@ -90,7 +90,7 @@ impl Messaging {
     }
 
     /// [`Self::receive`] with another limit on the bytes of all bodies; one message always fits.
-    pub(in crate::broker) async fn receive_within(
+    pub(crate) async fn receive_within(
         &self,
         by: &Caller,
         source: Source<'_>,
@@ -311,7 +311,7 @@ fn keyed_requester(reading: &Reading, by: &Caller, key: &str) -> RequesterId {
     RequesterId(hash[..16].try_into().expect("16 of 32 bytes"))
 }
 
-pub(in crate::broker) fn clamp(n: u64) -> i32 {
+pub(crate) fn clamp(n: u64) -> i32 {
     i32::try_from(n).unwrap_or(i32::MAX)
 }
 
@@ -319,14 +319,14 @@ pub(in crate::broker) fn clamp(n: u64) -> i32 {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::broker::testing::{broker, broker_and_clock, user};
-    use crate::broker::{
+    use crate::testing::{broker, broker_and_clock, user};
+    use crate::{
         Action, Broker, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, Settlement,
         UserPatch, Verdict,
     };
-    use crate::message::envelope::Body;
-    use crate::protocol::record::Right;
     use std::collections::BTreeSet;
+    use tertulia_protocol::message::envelope::Body;
+    use tertulia_protocol::record::Right;
 
     fn wait() -> ReceiveRequest {
         ReceiveRequest { max_messages: 1, wait_seconds: 30, ..ReceiveRequest::default() }
@@ -544,8 +544,7 @@ mod tests {
         let ana = user(&broker, "ana").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         let waits = waiting(&broker, &ana).await;
-        let gone =
-            broker.objects.delete_queue(&ana, "q", crate::broker::Messages::Discard, None).await;
+        let gone = broker.objects.delete_queue(&ana, "q", crate::Messages::Discard, None).await;
         gone.unwrap();
         assert_eq!(soon(waits).await.unwrap_err(), Refusal::QueueNotFound);
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
@@ -563,7 +562,7 @@ mod tests {
         let unread = broker.messages.account(&ana).reserve(limits::USERS_BYTES_MAX / 2).unwrap();
         let take =
             || broker.messages.receive(&ana, q, ReceiveRequest { auto_ack: true, ..wait() }, || {});
-        assert_eq!(take().await.unwrap_err(), crate::base::memory::MemoryFull.into());
+        assert_eq!(take().await.unwrap_err(), tertulia_base::memory::MemoryFull.into());
         drop(unread);
         let got = take().await.unwrap();
         assert_eq!((got.len(), got[0].receive_count), (1, 1));

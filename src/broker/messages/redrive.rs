@@ -6,14 +6,14 @@ use super::browse::whole;
 use super::requeue::successor;
 use super::sources::{Reading, Source};
 use super::stats::QueueStats;
-use crate::base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
-use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
-use crate::protocol::record::{Ending, Right};
-use crate::protocol::stream::Standing;
-use crate::replication::operations::browse::{Browse, Seen};
-use crate::replication::operations::send::Outgoing;
-use crate::replication::operations::settle::Settled;
+use crate::{BrokerResult, Caller, Outcome, Refusal};
 use std::collections::BTreeMap;
+use tertulia_base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
+use tertulia_protocol::record::{Ending, Right};
+use tertulia_protocol::stream::Standing;
+use tertulia_replication::operations::browse::{Browse, Seen};
+use tertulia_replication::operations::send::Outgoing;
+use tertulia_replication::operations::settle::Settled;
 use tokio::time::Instant;
 
 /// Messages of a dead-letter queue that are read and moved at once.

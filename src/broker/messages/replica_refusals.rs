@@ -1,20 +1,16 @@
 //! What the refusals of replicas mean to a client.
 
 use super::Messaging;
-use crate::base::limits;
-use crate::base::names::{SubscriptionName, TopicName};
-use crate::broker::refusal::CHANGED;
-use crate::broker::{Address, BrokerResult, Outcome, Refusal};
-use crate::protocol::op;
-use crate::protocol::record::{Ending, Kind, RecordKey};
+use crate::refusal::CHANGED;
+use crate::{Address, BrokerResult, Outcome, Refusal};
+use tertulia_base::limits;
+use tertulia_base::names::{SubscriptionName, TopicName};
+use tertulia_protocol::op;
+use tertulia_protocol::record::{Ending, Kind, RecordKey};
 
 impl Messaging {
     /// What a replica's refusal means to a client.
-    pub(in crate::broker) async fn refusal_of(
-        &self,
-        address: &Address,
-        why: op::ReplicaRefusal,
-    ) -> Refusal {
+    pub(crate) async fn refusal_of(&self, address: &Address, why: op::ReplicaRefusal) -> Refusal {
         self.refusals_of(address, why == op::ReplicaRefusal::Sealed).await(why)
     }
 
@@ -22,7 +18,7 @@ impl Messaging {
     ///
     /// # Errors
     /// What their refusal means.
-    pub(in crate::broker) async fn or_refusal<T>(
+    pub(crate) async fn or_refusal<T>(
         &self,
         address: &Address,
         told: Result<T, op::ReplicaRefusal>,
@@ -35,7 +31,7 @@ impl Messaging {
 
     /// What refusals of one request mean to its client; `has_sealed`: one of them is that the stream is
     /// sealed.
-    pub(in crate::broker) async fn refusals_of<'a>(
+    pub(crate) async fn refusals_of<'a>(
         &'a self,
         address: &'a Address,
         has_sealed: bool,

@@ -7,15 +7,15 @@
 use super::Messaging;
 use super::send::Due;
 use super::sources::{Reading, Source};
-use crate::broker::{BrokerResult, Caller, Outcome, Refusal};
-use crate::crdt::dot::{Dot, SendKey};
-use crate::protocol::record::Right;
-use crate::protocol::stream::{MessageId, Standing};
-use crate::replication::operations::browse::Seen;
-use crate::replication::operations::send::{Outgoing, Sender, Stored};
-use crate::replication::operations::settle::Settled;
+use crate::{BrokerResult, Caller, Outcome, Refusal};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
+use tertulia_protocol::crdt::dot::{Dot, SendKey};
+use tertulia_protocol::record::Right;
+use tertulia_protocol::stream::{MessageId, Standing};
+use tertulia_replication::operations::browse::Seen;
+use tertulia_replication::operations::send::{Outgoing, Sender, Stored};
+use tertulia_replication::operations::settle::Settled;
 
 const UNKNOWN: Refusal = Refusal::NotEnoughReplicas { outcome: Outcome::Unknown };
 

@@ -1,15 +1,15 @@
 //! Sending: rights and sizes from the catalog, then one store for the whole batch.
 
 use super::Messaging;
-use crate::base::ids::Generation;
-use crate::base::limits;
-use crate::broker::access::rights::queue_name;
-use crate::broker::{Address, BrokerResult, Caller, Fault, Refusal};
-use crate::crdt::dot::{Dot, SendKey};
-use crate::message::envelope::{Body, Content};
-use crate::protocol::op;
-use crate::protocol::record::{Ending, Queue, Record, Right};
-use crate::replication::operations::send::{Outgoing, Sender, Stored};
+use crate::access::rights::queue_name;
+use crate::{Address, BrokerResult, Caller, Fault, Refusal};
+use tertulia_base::ids::Generation;
+use tertulia_base::limits;
+use tertulia_protocol::crdt::dot::{Dot, SendKey};
+use tertulia_protocol::message::envelope::{Body, Content};
+use tertulia_protocol::op;
+use tertulia_protocol::record::{Ending, Queue, Record, Right};
+use tertulia_replication::operations::send::{Outgoing, Sender, Stored};
 
 const UNKNOWN: &str =
     "no majority confirmed in time: the message may or may not be delivered, once";
@@ -82,19 +82,19 @@ pub enum SendStatus {
 }
 
 /// The settings of a stream that apply to messages sent into it.
-pub(in crate::broker) struct Intake {
-    pub(in crate::broker) address: Address,
-    pub(in crate::broker) generation: Generation,
-    pub(in crate::broker) message_bytes_max: i32,
-    pub(in crate::broker) delay_seconds: i32,
-    pub(in crate::broker) retention_seconds: i32,
-    pub(in crate::broker) dedup_seconds: i32,
-    pub(in crate::broker) purges: u64,
+pub(crate) struct Intake {
+    pub(crate) address: Address,
+    pub(crate) generation: Generation,
+    pub(crate) message_bytes_max: i32,
+    pub(crate) delay_seconds: i32,
+    pub(crate) retention_seconds: i32,
+    pub(crate) dedup_seconds: i32,
+    pub(crate) purges: u64,
 }
 
 impl Intake {
     fn of_queue(
-        name: crate::base::names::QueueName,
+        name: tertulia_base::names::QueueName,
         generation: Generation,
         queue: &Queue,
     ) -> Self {
@@ -149,7 +149,7 @@ impl Messaging {
     }
 
     /// The messages that fit the stream, and for each message the reason why it does not.
-    pub(in crate::broker) fn take_in(
+    pub(crate) fn take_in(
         &self,
         by: &Caller,
         intake: &Intake,
@@ -214,7 +214,7 @@ impl Messaging {
         }
     }
 
-    pub(in crate::broker) async fn results(
+    pub(crate) async fn results(
         &self,
         intake: &Intake,
         stored: Vec<Stored>,

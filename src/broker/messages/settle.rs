@@ -4,13 +4,13 @@ use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
 use super::receive::clamp;
 use super::sources::{Reading, Source};
-use crate::base::limits;
-use crate::broker::{BrokerResult, Caller, Fault, Refusal};
-use crate::message::envelope::Reason;
-use crate::protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
-use crate::protocol::record::Right;
-use crate::replication::operations::settle::Settled;
-use crate::replication::replica::settings;
+use crate::{BrokerResult, Caller, Fault, Refusal};
+use tertulia_base::limits;
+use tertulia_protocol::message::envelope::Reason;
+use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
+use tertulia_protocol::record::Right;
+use tertulia_replication::operations::settle::Settled;
+use tertulia_replication::replica::settings;
 
 /// What to do with one receipt.
 #[derive(Clone, Debug)]

@@ -1,17 +1,17 @@
 //! The queues and subscriptions that messages are received from, and the settings that apply there.
 
 use super::Messaging;
-use crate::base::ids::{SubscriptionId, UserId};
-use crate::base::names::{QueueName, TopicName};
-use crate::broker::access::rights::{queue_name, right_name};
-use crate::broker::object::Object as _;
-use crate::broker::objects::subscriptions::subscription_keys;
-use crate::broker::{BrokerResult, Caller, Refusal};
-use crate::message::envelope::{Died, Reason};
-use crate::protocol::lease::Death;
-use crate::protocol::record::{Phase, Queue, RecordKey, Right};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::settings;
+use crate::access::rights::{queue_name, right_name};
+use crate::object::Object as _;
+use crate::objects::subscriptions::subscription_keys;
+use crate::{BrokerResult, Caller, Refusal};
+use tertulia_base::ids::{SubscriptionId, UserId};
+use tertulia_base::names::{QueueName, TopicName};
+use tertulia_protocol::lease::Death;
+use tertulia_protocol::message::envelope::{Died, Reason};
+use tertulia_protocol::record::{Phase, Queue, RecordKey, Right};
+use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::replica::settings;
 
 /// What a client names to receive from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +106,7 @@ impl Reading {
     }
 
     /// Where and why a message died that is dead for this reader.
-    pub(in crate::broker) fn died(&self, death: Death, detail: Option<Reason>) -> Died {
+    pub(crate) fn died(&self, death: Death, detail: Option<Reason>) -> Died {
         let Death { reason, died_ms } = death;
         Died { place: self.address.to_string(), reason, died_ms, detail }
     }
@@ -192,7 +192,7 @@ impl Messaging {
         let config = &subscription.config;
         Ok(Reading {
             stream: self.objects.stream_of(record, topic)?,
-            address: Address::Subscription(crate::broker::objects::name_of(&found.key)),
+            address: Address::Subscription(crate::objects::name_of(&found.key)),
             owner: subscription.owner,
             reader: SubscriptionId::of(found.record.generation),
             lease_seconds: config.lease_seconds,

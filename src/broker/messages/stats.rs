@@ -3,14 +3,14 @@
 use super::Messaging;
 use super::browse::whole;
 use super::sources::Address;
-use crate::base::ids::SubscriptionId;
-use crate::base::names::QueueName;
-use crate::broker::{BrokerResult, Entry, Refusal};
-use crate::protocol::record::{Queue, Subscription, Topic};
-pub use crate::replication::operations::stats::CopyState;
-use crate::replication::operations::stats::Counted;
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::{BrokerResult, Entry, Refusal};
 use futures_util::future::{FutureExt as _, join_all};
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::names::QueueName;
+use tertulia_protocol::record::{Queue, Subscription, Topic};
+pub use tertulia_replication::operations::stats::CopyState;
+use tertulia_replication::operations::stats::Counted;
+use tertulia_replication::quorum::coordinator::StreamRef;
 
 /// Queues of one page that are counted at once.
 const COUNTS_AT_ONCE: usize = 32;

@@ -1,8 +1,8 @@
 //! Background work passes over an idle queue, and comes back to it with each kind of use.
 
 #![allow(clippy::unwrap_used)]
-use crate::broker::testing::{broker, user};
-use crate::broker::{
+use crate::testing::{broker, user};
+use crate::{
     Action, Body, Broker, Caller, Durability, OutgoingMessage, QueueChange, ReceiveRequest,
     Settlement, Source,
 };

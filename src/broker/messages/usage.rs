@@ -5,16 +5,16 @@
 //! has moved.
 
 use super::Messaging;
-use crate::base::ids::UserId;
-use crate::base::limits::USAGE_TIME;
-use crate::broker::access::quotas::Limited;
-use crate::broker::{BrokerResult, Quota};
-use crate::protocol::op::ReplicaRefusal;
-use crate::replication::operations::send::Outgoing;
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::access::quotas::Limited;
+use crate::{BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::ids::UserId;
+use tertulia_base::limits::USAGE_TIME;
+use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_replication::operations::send::Outgoing;
+use tertulia_replication::quorum::coordinator::StreamRef;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -212,8 +212,8 @@ impl Messaging {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::broker::testing::{broker, broker_and_clock, user};
-    use crate::broker::{
+    use crate::testing::{broker, broker_and_clock, user};
+    use crate::{
         Body, Broker, Caller, Durability, Messages, OutgoingMessage, QueueChange, QuotaChange,
         Refusal, SubscriptionChange, TopicChange, UserPatch,
     };

@@ -8,16 +8,18 @@
 
 use super::Objects;
 use super::{Object, name_of};
-use crate::base::ids::{Generation, UserId};
-use crate::base::seams::blocking;
-use crate::broker::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
-use crate::metadata::{ChangeError, Draft};
-use crate::protocol::op::{self, Closes, Seal};
-use crate::protocol::record::{Ending, Kind, Queue, Record, RecordKey, RecordState, Topic, Value};
-use crate::replication::replica::scan;
-use crate::telemetry::roster::Worker;
+use crate::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::roster::Worker;
+use tertulia_base::seams::blocking;
+use tertulia_metadata::{ChangeError, Draft};
+use tertulia_protocol::op::{self, Closes, Seal};
+use tertulia_protocol::record::{
+    Ending, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
+};
+use tertulia_replication::replica::scan;
 
 /// Attempts at a deletion when other requests change the record at the same time.
 const TRIES_MAX: usize = 16;
@@ -62,7 +64,7 @@ impl Objects {
     }
 
     /// Deletes a queue or a topic.
-    pub(in crate::broker) async fn delete_object<T: Object>(
+    pub(crate) async fn delete_object<T: Object>(
         &self,
         by: &Caller,
         name: &str,
@@ -121,7 +123,7 @@ impl Objects {
     }
 
     /// Deletes an object whose owner is deleted.
-    pub(in crate::broker) async fn delete_owned<T: Object>(
+    pub(crate) async fn delete_owned<T: Object>(
         &self,
         key: &RecordKey,
         record: &Record,
@@ -306,7 +308,7 @@ impl Objects {
         value: Value,
     ) -> BrokerResult<Arc<Record>> {
         let changed = self.decide(key, from, state, value).await;
-        changed.map_err(|error| crate::broker::refusal_of_change(&error))
+        changed.map_err(|error| crate::refusal_of_change(&error))
     }
 
     /// Writes the next step of a deletion that other nodes may be completing too. If it was overtaken, it
@@ -321,7 +323,7 @@ impl Objects {
         let changed = self.decide(key, from, state, value).await;
         changed.map_err(|error| match error {
             ChangeError::Overtaken => Refusal::PreconditionFailed,
-            other => crate::broker::refusal_of_change(&other),
+            other => crate::refusal_of_change(&other),
         })
     }
 
@@ -337,7 +339,7 @@ impl Objects {
     }
 
     /// After a settle: wakes the worker if a draining queue seems to be empty.
-    pub(in crate::broker) fn after_settling(&self, stream: Generation) {
+    pub(crate) fn after_settling(&self, stream: Generation) {
         let Some((_, record)) = self.catalog.stream_by_generation(stream) else { return };
         let drains = record.queue().is_some_and(|queue| queue.ending == Ending::Drain);
         if drains && self.coordinator.replica().count_loaded(stream) == Some(0) {
@@ -364,7 +366,7 @@ impl Objects {
     }
 
     /// Completes all deletions that can be completed. Returns the last obstacle.
-    pub(in crate::broker) async fn finish_deletions(&self) -> Option<String> {
+    pub(crate) async fn finish_deletions(&self) -> Option<String> {
         let mut obstacle = None;
         for (key, _) in self.catalog.sealed() {
             if let Err(refusal) = self.finish_deletion(&key).await {

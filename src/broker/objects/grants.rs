@@ -3,15 +3,15 @@
 
 use super::Objects;
 use super::{Object, live, name_of};
-use crate::base::limits::GRANTS_PER_OBJECT_MAX;
-use crate::broker::access::rights::{require_scope, right_name, right_words};
-use crate::broker::access::users::user_in_path;
-use crate::broker::cursors::{List, page_limit};
-use crate::broker::records::Step;
-use crate::broker::{BrokerResult, Caller, Page, Refusal};
-use crate::protocol::record::{Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic};
+use crate::access::rights::{require_scope, right_name, right_words};
+use crate::access::users::user_in_path;
+use crate::cursors::{List, page_limit};
+use crate::records::Step;
+use crate::{BrokerResult, Caller, Page, Refusal};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::limits::GRANTS_PER_OBJECT_MAX;
+use tertulia_protocol::record::{Grant, Grantee, Kind, Queue, Record, RecordKey, Right, Topic};
 
 /// The name that stands for every user.
 const EVERYONE: &str = "*";
@@ -254,8 +254,8 @@ fn grantee_name(by: &Caller, username: &str) -> BrokerResult<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::broker::testing::*;
-    use crate::broker::{Broker, Owned, QueueChange};
+    use crate::testing::*;
+    use crate::{Broker, Owned, QueueChange};
     use futures_util::future::join_all;
 
     fn set(rights: &[Right]) -> BTreeSet<Right> {
@@ -388,18 +388,18 @@ mod tests {
     }
 
     /// The id of a new user, created without hashing a password and without the rate limit of registration.
-    async fn user_id(broker: &Broker, n: usize) -> crate::base::ids::UserId {
+    async fn user_id(broker: &Broker, n: usize) -> tertulia_base::ids::UserId {
         let root =
-            broker.records.catalog.user(&crate::base::names::UserName::parse("root").unwrap());
+            broker.records.catalog.user(&tertulia_base::names::UserName::parse("root").unwrap());
         let mut made = root.unwrap().user().unwrap().clone();
-        made.id = crate::base::ids::UserId::random(&*broker.objects.rng);
+        made.id = tertulia_base::ids::UserId::random(&*broker.objects.rng);
         made.admin = false;
-        let key = crate::protocol::record::RecordKey::new(
-            crate::protocol::record::Kind::User,
+        let key = tertulia_protocol::record::RecordKey::new(
+            tertulia_protocol::record::Kind::User,
             format!("made{n}"),
         );
         let id = made.id;
-        broker.access.create(&key, crate::protocol::record::Value::User(made)).await.unwrap();
+        broker.access.create(&key, tertulia_protocol::record::Value::User(made)).await.unwrap();
         id
     }
 }

@@ -3,14 +3,14 @@
 use super::Object;
 use super::Objects;
 use super::deletions::once_begun;
-use crate::base::ids::UserId;
-use crate::base::limits::{QUEUES_PER_USER_MAX, REGISTER_TIME, TOPICS_PER_USER_MAX};
-use crate::base::names::UserName;
-use crate::broker::access::last_admin::administers;
-use crate::broker::access::users::{live, user_key};
-use crate::broker::records::free_draft;
-use crate::broker::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
-use crate::protocol::record::{Queue, Record, RecordKey, Topic, User};
+use crate::access::last_admin::administers;
+use crate::access::users::{live, user_key};
+use crate::records::free_draft;
+use crate::{BrokerResult, Caller, Outcome, Refusal, check_if_match};
+use tertulia_base::ids::UserId;
+use tertulia_base::limits::{QUEUES_PER_USER_MAX, REGISTER_TIME, TOPICS_PER_USER_MAX};
+use tertulia_base::names::UserName;
+use tertulia_protocol::record::{Queue, Record, RecordKey, Topic, User};
 
 /// Counting gives up after this many objects whose homes do not answer.
 const SILENT_MAX: usize = 3;

@@ -2,10 +2,10 @@
 //! the queue exists.
 
 use super::settings::{self, Setting, numbers};
-use crate::base::limits;
-use crate::base::names::QueueName;
-use crate::broker::{BrokerResult, Difference, Fault, Refusal};
-use crate::protocol::record::{Ordering, QueueConfig};
+use crate::{BrokerResult, Difference, Fault, Refusal};
+use tertulia_base::limits;
+use tertulia_base::names::QueueName;
+use tertulia_protocol::record::{Ordering, QueueConfig};
 
 /// Settings of a queue that were given; what is absent is not asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl QueueChange {
     ///
     /// # Errors
     /// `Invalid`.
-    pub(in crate::broker) fn check(&self) -> BrokerResult<()> {
+    pub(crate) fn check(&self) -> BrokerResult<()> {
         let mut faults = settings::faults(&self.numbers());
         let target = self.dead_letter.as_deref().filter(|name| !name.is_empty());
         if let Some(Err(error)) = target.map(QueueName::parse) {
@@ -101,7 +101,7 @@ impl QueueChange {
     ///
     /// # Errors
     /// `Invalid`.
-    pub(in crate::broker) fn check_fixed(&self, config: &QueueConfig) -> BrokerResult<()> {
+    pub(crate) fn check_fixed(&self, config: &QueueConfig) -> BrokerResult<()> {
         let fixed = [
             ("replicas", self.replicas.is_some_and(|wanted| wanted != config.replicas)),
             ("ordering", self.ordering.is_some_and(|wanted| wanted != config.ordering)),
@@ -116,7 +116,7 @@ impl QueueChange {
     ///
     /// # Errors
     /// `Invalid`.
-    pub(in crate::broker) fn check_result(&self, config: &QueueConfig) -> BrokerResult<()> {
+    pub(crate) fn check_result(&self, config: &QueueConfig) -> BrokerResult<()> {
         let mut faults = Vec::new();
         let (delay, retention) = (config.delay_seconds, config.retention_seconds);
         if delay > retention {
@@ -136,7 +136,7 @@ impl QueueChange {
     }
 
     /// The settings after the change.
-    pub(in crate::broker) fn over(&self, config: QueueConfig) -> QueueConfig {
+    pub(crate) fn over(&self, config: QueueConfig) -> QueueConfig {
         QueueConfig {
             lease_seconds: self.lease_seconds.unwrap_or(config.lease_seconds),
             max_message_bytes: self.max_message_bytes.unwrap_or(config.max_message_bytes),
@@ -162,7 +162,7 @@ impl QueueChange {
     }
 
     /// The given settings that differ from those of the queue.
-    pub(in crate::broker) fn differences(&self, config: &QueueConfig) -> Vec<Difference> {
+    pub(crate) fn differences(&self, config: &QueueConfig) -> Vec<Difference> {
         let numbers = settings::differences(&self.numbers(), config);
         let ordering = self.ordering.map(|wanted| ordering_word(wanted).to_owned());
         let paused = self.paused.map(|wanted| wanted.to_string());

@@ -3,21 +3,21 @@
 use super::Objects;
 pub use super::queue_settings::{DEFAULTS, QueueChange};
 use super::{entry, live, named_queue};
-use crate::base::ids::{Generation, SubscriptionId, UserId};
-use crate::base::limits::{LINK_HOPS_MAX, QUEUES_PER_USER_MAX};
-use crate::base::names::QueueName;
-use crate::base::rules::{Rule, rule_on};
-use crate::broker::access::rights::{queue_name, require_scope};
-use crate::broker::records::Step;
-use crate::broker::{BrokerResult, Caller, Entry, Page, Refusal, check_if_match};
-use crate::metadata::Draft;
-use crate::protocol::record::{
-    Ending, Kind, Queue, QueueConfig, Record, RecordKey, RecordState, Right, Value,
-};
-use crate::replication::replica::stream_cell::Side;
-use crate::security::DataKey;
+use crate::access::rights::{queue_name, require_scope};
+use crate::records::Step;
+use crate::{BrokerResult, Caller, Entry, Page, Refusal, check_if_match};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId, UserId};
+use tertulia_base::limits::{LINK_HOPS_MAX, QUEUES_PER_USER_MAX};
+use tertulia_base::names::QueueName;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{
+    Ending, Kind, Queue, QueueConfig, Record, RecordKey, RecordState, Right, Value,
+};
+use tertulia_replication::replica::stream_cell::Side;
+use tertulia_security::DataKey;
 
 impl Objects {
     /// Creates a queue owned by the caller; or, if it exists and the caller may manage it, compares the
@@ -116,7 +116,7 @@ impl Objects {
     }
 
     /// Frees all keys of a queue for its purge, and waits until no node names messages as before [R34].
-    pub(in crate::broker) async fn count_purge(&self, by: &Caller, name: &str) -> BrokerResult<()> {
+    pub(crate) async fn count_purge(&self, by: &Caller, name: &str) -> BrokerResult<()> {
         let key = queue_key(&queue_name(name)?);
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, queue) = live::<Queue>(latest)?;
@@ -169,7 +169,7 @@ impl Objects {
 
     /// Wakes the receivers that wait at this node, and the upkeep worker: new settings may release
     /// messages.
-    pub(in crate::broker) async fn look_again(&self, stream: Generation, reader: SubscriptionId) {
+    pub(crate) async fn look_again(&self, stream: Generation, reader: SubscriptionId) {
         // No receiver waits at a stream that cannot be read.
         if let Ok(cell) = self.coordinator.replica().cell(stream).await {
             cell.ring(reader, Side::Ready, usize::MAX);

@@ -1,28 +1,28 @@
 //! Numbers among the settings of an object: their bounds, and how they differ from what is wanted.
 
-use crate::base::limits::BACKOFF_MIN_SECONDS_DEFAULT;
-use crate::broker::{BrokerResult, Difference, Fault, Refusal};
+use crate::{BrokerResult, Difference, Fault, Refusal};
+use tertulia_base::limits::BACKOFF_MIN_SECONDS_DEFAULT;
 
 /// One numeric setting of a `C`: the value that a request gives, its bounds, and how to read the present
 /// value.
-pub(in crate::broker) struct Setting<C> {
+pub(crate) struct Setting<C> {
     /// Its name.
-    pub(in crate::broker) name: &'static str,
+    pub(crate) name: &'static str,
     /// The value that the request gives, if any.
-    pub(in crate::broker) given: Option<i64>,
+    pub(crate) given: Option<i64>,
     /// The least it may be.
-    pub(in crate::broker) least: i64,
+    pub(crate) least: i64,
     /// The most it may be.
-    pub(in crate::broker) most: i64,
+    pub(crate) most: i64,
     /// Reads the present value.
-    pub(in crate::broker) of: fn(&C) -> i64,
+    pub(crate) of: fn(&C) -> i64,
 }
 
 /// Lists the numeric settings of a change. Each field has the same name in the change, where it is
 /// optional, and in the settings.
 macro_rules! numbers {
     ($change:expr, $($field:ident: $least:expr => $most:expr),* $(,)?) => {
-        [$($crate::broker::objects::settings::Setting {
+        [$($crate::objects::settings::Setting {
             name: stringify!($field),
             given: $change.$field.map(i64::from),
             least: i64::from($least),
@@ -31,10 +31,10 @@ macro_rules! numbers {
         }),*]
     };
 }
-pub(in crate::broker) use numbers;
+pub(crate) use numbers;
 
 /// One fault for each given value that is out of bounds.
-pub(in crate::broker) fn faults<C>(settings: &[Setting<C>]) -> Vec<Fault> {
+pub(crate) fn faults<C>(settings: &[Setting<C>]) -> Vec<Fault> {
     let faults = settings.iter().filter_map(|Setting { name, given, least, most, .. }| {
         let given = given.filter(|given| !(least..=most).contains(&given))?;
         Some(Fault::new(name, "range", format!("{given} is not within {least} to {most}")))
@@ -43,7 +43,7 @@ pub(in crate::broker) fn faults<C>(settings: &[Setting<C>]) -> Vec<Fault> {
 }
 
 /// Refuses values that are out of bounds.
-pub(in crate::broker) fn check<C>(settings: &[Setting<C>]) -> BrokerResult<()> {
+pub(crate) fn check<C>(settings: &[Setting<C>]) -> BrokerResult<()> {
     match faults(settings) {
         faults if faults.is_empty() => Ok(()),
         faults => Err(Refusal::Invalid(faults)),
@@ -51,7 +51,7 @@ pub(in crate::broker) fn check<C>(settings: &[Setting<C>]) -> BrokerResult<()> {
 }
 
 /// The given values that differ from the present ones.
-pub(in crate::broker) fn differences<C>(settings: &[Setting<C>], config: &C) -> Vec<Difference> {
+pub(crate) fn differences<C>(settings: &[Setting<C>], config: &C) -> Vec<Difference> {
     let differing = settings.iter().filter_map(|Setting { name, given, of, .. }| {
         let (wanted, actual) = ((*given)?, of(config));
         (wanted != actual).then(|| Difference {
@@ -64,6 +64,6 @@ pub(in crate::broker) fn differences<C>(settings: &[Setting<C>], config: &C) -> 
 }
 
 /// The first pause of a new queue or subscription whose request names none: never above the longest one given.
-pub(in crate::broker) fn first_backoff(longest: Option<i32>) -> i32 {
+pub(crate) fn first_backoff(longest: Option<i32>) -> i32 {
     BACKOFF_MIN_SECONDS_DEFAULT.min(longest.unwrap_or(i32::MAX))
 }

@@ -8,30 +8,28 @@
 use super::Objects;
 use super::settings;
 use super::{Object, live, name_of, named_queue};
-use crate::base::ids::{Generation, SubscriptionId, UserId};
-use crate::base::limits::{
+use crate::access::rights::{queue_name, require_scope};
+use crate::cursors::{List, page_limit};
+use crate::records::{Step, free_draft};
+use crate::refusal::CHANGED;
+use crate::{BrokerResult, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match};
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId, UserId};
+use tertulia_base::limits::{
     self, BACKOFF_SECONDS_DEFAULT, FAILURES_DEFAULT, IN_FLIGHT_DEFAULT, LEASE_SECONDS_DEFAULT,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
 };
-use crate::base::names::{QueueName, SubscriptionName};
-use crate::broker::access::rights::{queue_name, require_scope};
-use crate::broker::cursors::{List, page_limit};
-use crate::broker::records::{Step, free_draft};
-use crate::broker::refusal::CHANGED;
-use crate::broker::{
-    BrokerResult, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match,
-};
-use crate::metadata::Draft;
-use crate::protocol::record::{
+use tertulia_base::names::{QueueName, SubscriptionName};
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{
     Ending, Filter, Kind, Phase, Record, RecordKey, RecordState, Right, Start, Subscription,
     SubscriptionConfig, Target, Topic, Value,
 };
-use crate::replication::quorum::coordinator::StreamRef;
-use std::sync::Arc;
+use tertulia_replication::quorum::coordinator::StreamRef;
 
 mod change;
 mod life;
-pub(in crate::broker) mod readers;
+pub(crate) mod readers;
 pub mod trial;
 
 pub use change::SubscriptionChange;
@@ -167,17 +165,14 @@ impl Objects {
     }
 
     /// The record of a queue or a subscription by its generation, live or sealed.
-    pub(in crate::broker) fn reader_record(
-        &self,
-        of: Generation,
-    ) -> Option<(RecordKey, Arc<Record>)> {
+    pub(crate) fn reader_record(&self, of: Generation) -> Option<(RecordKey, Arc<Record>)> {
         self.catalog
             .stream_by_generation(of)
             .or_else(|| self.catalog.subscription_by_generation(of))
     }
 
     /// The live subscriptions of a topic that the caller may see, in the order of names.
-    pub(in crate::broker) fn subscriptions_seen(
+    pub(crate) fn subscriptions_seen(
         &self,
         by: &Caller,
         topic: &Arc<Record>,
@@ -427,7 +422,7 @@ impl Objects {
         self.require_creator_of(by, subscription)
     }
 
-    pub(in crate::broker) fn require_creator_of(
+    pub(crate) fn require_creator_of(
         &self,
         by: &Caller,
         subscription: &Subscription,

@@ -3,20 +3,20 @@
 use super::Objects;
 use super::settings::{self, Setting, numbers};
 use super::{Object, entry, live};
-use crate::base::ids::Generation;
-use crate::base::limits::{
+use crate::access::rights::require_scope;
+use crate::records::Step;
+use crate::{BrokerResult, Caller, Entry, Messages, Page, Refusal, check_if_match};
+use std::sync::Arc;
+use tertulia_base::ids::Generation;
+use tertulia_base::limits::{
     DEDUP_SECONDS_MAX, MESSAGE_BYTES_DEFAULT, MESSAGE_BYTES_MAX, REPLICAS_DEFAULT, REPLICAS_MAX,
     RETENTION_SECONDS_MAX, RETENTION_SECONDS_MIN, STREAM_BYTES_MAX, TOPICS_PER_USER_MAX,
 };
-use crate::broker::access::rights::require_scope;
-use crate::broker::records::Step;
-use crate::broker::{BrokerResult, Caller, Entry, Messages, Page, Refusal, check_if_match};
-use crate::metadata::Draft;
-use crate::protocol::record::{
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{
     Ending, Grant, Grantee, Record, RecordState, Right, Topic, TopicConfig, Value,
 };
-use crate::security::DataKey;
-use std::sync::Arc;
+use tertulia_security::DataKey;
 
 /// Settings of a topic that were given; what is absent is not asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

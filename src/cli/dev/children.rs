@@ -1,7 +1,6 @@
 //! The processes of a local cluster.
 
 use super::folders::NodeFolder;
-use crate::base::seams::{Spawn as _, SystemSpawn};
 use crate::cli::serve;
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
@@ -11,6 +10,7 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use tertulia_base::seams::{Spawn as _, SystemSpawn};
 use tokio::sync::mpsc;
 
 /// Something happened to a node; `at` is its place in the list.

@@ -1,13 +1,13 @@
 //! The folders of a local cluster: each a data folder that its node can be started from by itself.
 
-use crate::base::rng::SystemRng;
-use crate::config::Settings;
-use crate::node::folder;
-use crate::security::{ClientCa, ClusterSecret, Keys};
 use anyhow::{Context as _, bail, ensure};
 use std::cell::OnceCell;
 use std::fs;
 use std::path::{Path, PathBuf};
+use tertulia_base::rng::SystemRng;
+use tertulia_node::config::Settings;
+use tertulia_node::folder;
+use tertulia_security::{ClientCa, ClusterSecret, Keys};
 
 const SETTINGS: &str = "tertulia.toml";
 const LOG: &str = "node.log";
@@ -145,7 +145,7 @@ fn fill(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::config::{Overrides, load};
+    use tertulia_node::config::{Overrides, load};
 
     fn settings(node: &NodeFolder) -> Settings {
         let data_dir = Some(node.folder.clone());

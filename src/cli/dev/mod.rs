@@ -6,12 +6,12 @@ mod children;
 mod folders;
 
 use super::{Ends, FAILURE, serve};
-use crate::node::folder;
 use anyhow::{Context as _, anyhow};
 use children::{ChildEvent, Children};
 use clap::Args;
 use folders::NodeFolder;
 use std::path::{Path, PathBuf};
+use tertulia_node::folder;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Clone, Debug, Args)]

@@ -3,10 +3,10 @@
 
 use super::super::secrets::{secret_in, variable};
 use super::profile::{self, Profile};
-use crate::client::Endpoint;
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
 use std::path::{Path, PathBuf};
+use tertulia_client::Endpoint;
 use zeroize::Zeroizing;
 
 const ENDPOINT_VARIABLE: &str = "TERTULIA_ENDPOINT";

@@ -4,12 +4,6 @@ use super::super::serve::print;
 use super::super::{Ends, FAILURE};
 use super::access::{Output, RemoteAccess, system_ca};
 use super::names;
-use crate::base::rng::{Rng, SystemRng};
-use crate::base::seams::{SystemNet, SystemSpawn};
-use crate::client::{
-    Authorization, Call, Client, ClientAnswer, Connection, Endpoint, Failure, FieldFault,
-    NoConnection, Problem, REQUEST_TIME, pause,
-};
 use anyhow::anyhow;
 use bytes::Bytes;
 use hyper::Method;
@@ -17,6 +11,12 @@ use serde_json::Value;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::rng::{Rng, SystemRng};
+use tertulia_base::seams::{SystemNet, SystemSpawn};
+use tertulia_client::{
+    Authorization, Call, Client, ClientAnswer, Connection, Endpoint, Failure, FieldFault,
+    NoConnection, Problem, REQUEST_TIME, pause,
+};
 
 /// How often all nodes are asked in turn, where some answer "later".
 const ROUNDS_MAX: u32 = 3;

@@ -6,14 +6,14 @@ use super::asking::RemoteBroker;
 use super::order::CliRequest;
 use super::table::{Column, plain, table};
 use super::words::id;
-use crate::base::limits::WEIGHT_MAX;
-use crate::client::Call;
 use anyhow::anyhow;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
+use tertulia_base::limits::WEIGHT_MAX;
+use tertulia_client::Call;
 
 const MEMBER_COLUMNS: &[Column] = &[
     ("NODE", "/node"),

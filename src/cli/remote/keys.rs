@@ -4,10 +4,10 @@ use super::grants::Right;
 use super::order::CliRequest;
 use super::table::Column;
 use super::words::{id, seconds};
-use crate::base::clock::{Clock as _, SystemClock};
 use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
+use tertulia_base::clock::{Clock as _, SystemClock};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

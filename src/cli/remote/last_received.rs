@@ -3,11 +3,11 @@
 //! Scripts have to name their receipts: two of them may run at once, and one would acknowledge the other's message.
 
 use super::words::Source;
-use crate::node::folder;
 use serde::{Deserialize, Serialize};
 use std::io::IsTerminal as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use tertulia_node::folder;
 
 /// The file beside the profile; `None`: there is no place for a profile.
 pub(super) struct LastReceived(Option<PathBuf>);

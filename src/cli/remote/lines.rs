@@ -4,13 +4,13 @@ use super::super::Ends;
 use super::asking::RemoteBroker;
 use super::progress::ProgressBar;
 use super::sending::{body_of, fresh_key, post};
-use crate::base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
-use crate::base::seams::{Spawn as _, SystemSpawn};
 use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::Path;
+use tertulia_base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
+use tertulia_base::seams::{Spawn as _, SystemSpawn};
 use tokio::sync::mpsc;
 
 /// Bytes of lines after which a request takes no further one.

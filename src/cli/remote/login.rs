@@ -7,7 +7,6 @@ use super::access::{AccessFlags, Output, PASSWORD_VARIABLE, RemoteAccess};
 use super::asking::RemoteBroker;
 use super::profile::Profile;
 use super::words::{name, seconds};
-use crate::client::{Call, Endpoint};
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use clap::Args;
@@ -15,6 +14,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tertulia_client::{Call, Endpoint};
 use zeroize::Zeroizing;
 
 /// Nodes in a profile, as far as nobody names more: one of them is there.

@@ -3,13 +3,13 @@
 use super::super::Ends;
 use super::super::serve::print;
 use super::asking::RemoteBroker;
-use crate::client::Call;
 use bytes::Bytes;
 use clap::Args;
 use clap_complete::Shell;
 use hyper::Method;
 use serde_json::Value;
 use std::time::Duration;
+use tertulia_client::Call;
 
 /// Edits up to which a name counts as a typo of another one.
 const EDITS_MAX: usize = 2;

@@ -5,11 +5,11 @@
 
 use super::super::serve::print;
 use super::super::{Ends, FAILURE};
-use crate::base::seams::{Spawn as _, SystemSpawn};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
+use tertulia_base::seams::{Spawn as _, SystemSpawn};
 use tokio::sync::mpsc;
 
 /// How often `--follow` looks whether somebody still reads.

@@ -4,14 +4,14 @@
 //! somebody else puts in its place later is not trusted.
 
 use super::super::secrets::variable;
-use crate::client::Endpoint;
-use crate::node::folder;
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use tertulia_client::Endpoint;
+use tertulia_node::folder;
 use zeroize::Zeroizing;
 
 /// Names another file.

@@ -5,9 +5,6 @@ use super::super::{Ends, USAGE};
 use super::asking::{Failed, RemoteBroker};
 use super::lines::LineFormat;
 use super::words::{name, pair, seconds};
-use crate::base::limits;
-use crate::base::rng::{Rng, SystemRng};
-use crate::client::Call;
 use anyhow::{Context as _, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -20,6 +17,9 @@ use std::fs::File;
 use std::io::{IsTerminal as _, Read};
 use std::path::PathBuf;
 use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_base::rng::{Rng, SystemRng};
+use tertulia_client::Call;
 
 /// Lines of a body from which on a person is told that they are one message.
 const MANY_LINES: usize = 100;

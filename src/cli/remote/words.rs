@@ -1,9 +1,9 @@
 //! What people type, as values: times, pairs, where messages come from, who gets a right.
 
-use crate::base::names::{NameError, QueueName, SubscriptionName, TopicName, UserName};
 use serde::Serialize;
 use serde_json::Value;
 use std::fmt;
+use tertulia_base::names::{NameError, QueueName, SubscriptionName, TopicName, UserName};
 
 /// Seconds of `90`, `90s`, `5m`, `2h` or `14d`.
 pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {

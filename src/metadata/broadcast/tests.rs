@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::base::ids::{Generation, UserId};
-use crate::metadata::testing::{MEMBERS, Nodes, queue};
-use crate::metadata::{Draft, Registers};
-use crate::protocol::record::{Kind, RecordState, User, Value};
-use crate::protocol::register::Floor;
+use crate::testing::{MEMBERS, Nodes, queue};
+use crate::{Draft, Registers};
 use futures_util::poll;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_protocol::record::{Kind, RecordState, User, Value};
+use tertulia_protocol::register::Floor;
 
 const NEWCOMER: NodeId = NodeId(3);
 

@@ -2,9 +2,9 @@
 //! holds up no change.
 
 use super::Catalog;
-use crate::protocol::record::{Kind, Record, RecordKey, RecordState};
 use std::ops::Bound;
 use std::sync::Arc;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
 
 /// Records looked at under one hold of the lock.
 const STRIDE: usize = 256;

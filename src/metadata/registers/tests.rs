@@ -1,25 +1,25 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::base::ids::{ApiKeyId, NodeId, SessionId, UserId};
-use crate::base::names::{QueueName, SubscriptionName, TopicName, UserName};
-use crate::metadata::Forgetting;
-use crate::metadata::rows;
-use crate::metadata::testing::{registers_alone, try_registers_alone};
-use crate::protocol::record::{
-    ApiKey, Ending, Filter, Phase, Queue, Session, Start, Subscription, SubscriptionConfig, Target,
-    Topic, TopicConfig, User,
-};
-use crate::store::{Row, RowOp, Store, Table};
+use crate::Forgetting;
+use crate::rows;
+use crate::testing::{registers_alone, try_registers_alone};
 use futures_util::future::join_all;
 use futures_util::poll;
 use std::collections::BTreeMap;
+use tertulia_base::ids::{ApiKeyId, NodeId, SessionId, UserId};
+use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
+use tertulia_protocol::record::{
+    ApiKey, Ending, Filter, Phase, Queue, Session, Start, Subscription, SubscriptionConfig, Target,
+    Topic, TopicConfig, User,
+};
+use tertulia_store::{Row, RowOp, Store, Table};
 
 mod subscriptions;
 
 const ME: NodeId = NodeId(1);
 
 fn open() -> (Store, Arc<Registers>, Arc<Catalog>) {
-    let store = crate::store::scratch();
+    let store = tertulia_store::scratch();
     let (registers, catalog) = reopen(store.clone());
     (store, registers, catalog)
 }
@@ -58,7 +58,7 @@ fn user(id: u8, admin: bool) -> Value {
 fn queue(owner: u8, created_ms: u64) -> Value {
     Value::Queue(Queue {
         owner: UserId([owner; 16]),
-        config: crate::protocol::record::tests::config(1),
+        config: tertulia_protocol::record::tests::config(1),
         ending: Ending::No,
         data_key: vec![],
         grants: BTreeMap::new(),
@@ -413,13 +413,13 @@ fn r9_what_ends_something_may_use_the_reserve() {
     draining.ending = Ending::Drain;
     assert_eq!(class(&live(Value::Queue(draining))), WriteClass::Reserve);
     let Value::Queue(mut granted) = queue(1, 1) else { unreachable!() };
-    let grant = crate::protocol::record::Grant {
+    let grant = tertulia_protocol::record::Grant {
         rights: Default::default(),
         granted_by: String::new(),
         granted_ms: 0,
         grantee_name: String::new(),
     };
-    granted.grants.insert(crate::protocol::record::Grantee::Everyone, grant);
+    granted.grants.insert(tertulia_protocol::record::Grantee::Everyone, grant);
     let granted = live(Value::Queue(granted));
     assert_eq!(class_of(Some(&granted), &live(queue(1, 1))), WriteClass::Reserve);
     assert_eq!(class_of(Some(&live(queue(1, 1))), &granted), WriteClass::Growth);

@@ -1,9 +1,9 @@
 //! The values of the records that say who a client is: users, sessions and API keys.
 
 use super::Right;
-use crate::base::ids::{ApiKeyId, SessionId, UserId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
 
 /// A user.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

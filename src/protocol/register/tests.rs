@@ -4,10 +4,10 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::base::ids::Generation;
-use crate::protocol::record::{RecordState, Value};
+use crate::record::{RecordState, Value};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
+use tertulia_base::ids::Generation;
 
 fn record(version: u64, tag: u8) -> Arc<Record> {
     let generation = Generation([tag; 16]);
@@ -195,7 +195,7 @@ proptest! {
 
 /// [H43] Two proposers, one of whom was outbid between its promises and its acceptance: B's late
 /// `accept` must find no home.
-pub(in crate::protocol) fn h43_an_acceptance_is_late() {
+pub(crate) fn h43_an_acceptance_is_late() {
     let mut world = World::new(3);
     for step in [
         Step::Begin(0),

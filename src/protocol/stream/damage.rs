@@ -4,10 +4,10 @@
 
 use super::settle::Settling;
 use super::{Stream, push_once};
-use crate::base::ids::SubscriptionId;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::protocol::op::Change;
+use crate::op::Change;
+use tertulia_base::ids::SubscriptionId;
 
 impl Stream {
     /// Puts every known message that is not stored here in doubt, if the name of a damaged row could not be

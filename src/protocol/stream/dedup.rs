@@ -4,16 +4,16 @@
 use super::known_keys::Identity;
 use super::link_copies::COPY_MS;
 use super::{Place, SetMark, Stream};
-use crate::base::hlc::Hlc;
-use crate::base::ids::SubscriptionId;
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::message::envelope::Original;
-use crate::protocol::op::Change;
+use crate::op::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// What replicas exchange about one keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,11 +7,11 @@
 //! had it open, and that settled it before it reported to have none.
 
 use super::Stream;
-use crate::base::ids::{Boot, LinkId, NodeId};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Origin;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::{Boot, LinkId, NodeId};
 
 /// The link and hop by which copies came; `None`: minted messages, which are no copies.
 pub type CopyPath = Option<(LinkId, u8)>;

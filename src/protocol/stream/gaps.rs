@@ -7,11 +7,11 @@
 //! has seen. A majority is not enough: a replica that missed a copy would then count it as settled.
 
 use super::Stream;
-use crate::base::ids::{Boot, NodeId, SubscriptionId};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Origin;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::{Boot, NodeId, SubscriptionId};
 
 /// How far a reader is with the messages that one boot of a node has minted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,12 +4,12 @@
 
 use super::reader::Reader;
 use super::{Place, Stream, SubscriptionSet, Summary};
-use crate::base::ids::SubscriptionId;
 use crate::crdt::dot::Dot;
-use crate::protocol::lease::{Attempt, Hold, copied};
-use crate::protocol::op::Change;
+use crate::lease::{Attempt, Hold, copied};
+use crate::op::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tertulia_base::ids::SubscriptionId;
 
 /// What a replica knows of a stream in which nothing is open: all that a new replica has to take over. Sent
 /// as postcard: never changes its fields.
@@ -210,8 +210,8 @@ impl Leases {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::hlc::Hlc;
-    use crate::base::ids::{Boot, NodeId, RequesterId};
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::{Boot, NodeId, RequesterId};
 
     fn attempt(requester: u8, counter: u64, hold: Hold) -> Attempt {
         let dot = Dot::Minted { node: NodeId(1), boot: Boot(1), seq: 1 };

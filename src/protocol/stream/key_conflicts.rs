@@ -8,14 +8,14 @@
 use super::dedup::KeyedFact;
 use super::known_keys::Identity;
 use super::{Place, Stream, push_once};
-use crate::base::ids::{NodeId, SubscriptionId};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::layout::view::View;
-use crate::protocol::lease::Attempt;
-use crate::protocol::op::{Change, SettleAction, SettleItem};
-use crate::protocol::quorum::reached;
+use crate::lease::Attempt;
+use crate::op::{Change, SettleAction, SettleItem};
+use crate::quorum::reached;
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::{NodeId, SubscriptionId};
 
 /// Recorded for a key when no content won. It differs from every real content, so all sends under the key
 /// are refused as long as it is remembered.

@@ -1,12 +1,12 @@
 //! The keys that a stream remembers, with the identities of their messages [F1].
 
-use crate::base::hlc::Hlc;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::Original;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
 
 /// What is remembered of a keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,8 +159,8 @@ impl Denied {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::ids::{Generation, NodeId, SubscriptionId};
     use crate::crdt::dot::Dot;
+    use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 
     fn identity(received_ms: u64, is_copy: bool) -> Identity {
         let hlc = Hlc { wall_ms: 1, logical: 0, node: NodeId(1) };

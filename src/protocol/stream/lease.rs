@@ -2,15 +2,13 @@
 
 use super::reader::{Live, OpenGrant, Reader, Standing};
 use super::{Place, Stream};
-use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::dot::Dot;
-use crate::invariant;
+use crate::lease::{Attempt, Death, Hold, judge_lease};
 use crate::message::envelope::{DeathReason, Kept};
-use crate::protocol::lease::{Attempt, Death, Hold, judge_lease};
-use crate::protocol::op::{
-    Change, Closes, Failures, LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaRefusal,
-};
+use crate::op::{Change, Closes, Failures, LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaRefusal};
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::invariant;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// How long a replica holds a lease of this duration: 2.5 % longer than its holder believes, so
 /// that two clocks each 1 % off never let a second holder in [R20, R22].

@@ -9,11 +9,11 @@
 //! the key's window is over.
 
 use super::Stream;
-use crate::base::ids::SubscriptionId;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::message::envelope::Original;
 use std::ops::Bound;
 use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
 
 /// How long a copy is remembered at least, in ms. Repair compares only younger copies, as replicas forget
 /// the older ones at different times.

@@ -4,13 +4,13 @@ use super::known_keys::{Denied, Identities, Identity};
 use super::reader::{Live, Mark, OpenGrant, Reader};
 use super::sizes::Sizes;
 use super::{Place, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
-use crate::base::ids::{Boot, NodeId, RequesterId, SubscriptionId};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
-use crate::invariant;
-use crate::protocol::lease::{Attempt, GrantRow, Rules};
+use crate::lease::{Attempt, GrantRow, Rules};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::ids::{Boot, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::invariant;
 
 /// What was read from the disk of a stream.
 #[derive(Debug, Default)]

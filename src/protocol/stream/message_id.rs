@@ -1,14 +1,14 @@
 //! The names that clients know messages by.
 
 use super::Place;
-use crate::base::encode::encode;
-use crate::base::hlc::Hlc;
-use crate::base::ids::Generation;
 use crate::crdt::dot::Dot;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use tertulia_base::encode::encode;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::Generation;
 
 /// A message's name within its stream. A keyed message is named by its dot alone, as replicas may have it
 /// under different stamps. The names of other messages include the stamp, so that they are found without a

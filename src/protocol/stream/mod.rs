@@ -50,10 +50,6 @@ pub use store::Bounds;
 use super::lease::{Attempt, Rules};
 use super::op::{Change, Closes, ReplicaRefusal, Seal};
 use super::record::Filter;
-use crate::base::hlc::Hlc;
-use crate::base::ids::{Boot, NodeId, SubscriptionId};
-use crate::base::limits::LIVES_KEPT;
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use known_keys::{Denied, Identities};
@@ -62,6 +58,10 @@ use repair::fnv;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{Boot, NodeId, SubscriptionId};
+use tertulia_base::limits::LIVES_KEPT;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// Where a message stands in the dispatch order: by stamp, then by name.
 pub type Place = (Hlc, Dot);

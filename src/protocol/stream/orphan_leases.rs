@@ -6,15 +6,15 @@
 use super::reader::{Live, OpenGrant, Reader};
 use super::settle::Settling;
 use super::{Place, Stream};
-use crate::base::ids::{Boot, NodeId, RequesterId, SubscriptionId};
-use crate::base::limits::{OPERATION_TIME, WITHDRAWN_MAX};
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::protocol::lease::{Attempt, Hold};
-use crate::protocol::op::{Change, ReplicaRefusal, SettleAction, SettleItem};
+use crate::lease::{Attempt, Hold};
+use crate::op::{Change, ReplicaRefusal, SettleAction, SettleItem};
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use tertulia_base::ids::{Boot, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::limits::{OPERATION_TIME, WITHDRAWN_MAX};
+use tertulia_base::rules::{Rule, rule_on};
 
 /// How long a withdrawn request is remembered: longer than any part of it can be under way [R54].
 const REMEMBERED_MS: u64 = 2 * OPERATION_TIME.as_secs() * 1_000;

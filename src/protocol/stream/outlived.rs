@@ -1,9 +1,9 @@
 //! What is remembered of attempts at messages that are settled.
 
-use crate::base::limits::DEATHS_REMEMBERED_MAX;
 use crate::crdt::dot::Dot;
-use crate::protocol::lease::{Attempt, Hold};
+use crate::lease::{Attempt, Hold};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::limits::DEATHS_REMEMBERED_MAX;
 
 /// How long a dead letter that was taken out is remembered, in ms: an earlier holder may still acknowledge
 /// it.

@@ -2,16 +2,16 @@
 
 use super::reader::Reader;
 use super::{Place, Stream, SubscriptionSet, push_once};
-use crate::base::hlc::Hlc;
-use crate::base::ids::{NodeId, SubscriptionId};
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::protocol::lease::Rules;
-use crate::protocol::op::{Change, Closes, ReplicaRefusal};
+use crate::lease::Rules;
+use crate::op::{Change, Closes, ReplicaRefusal};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 
 /// The messages that a purge settles: those that some replicas had seen when they were asked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

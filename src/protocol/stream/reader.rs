@@ -4,17 +4,17 @@ use super::outlived::Outlived;
 use super::waits::Waits;
 use super::window::Window;
 use super::{Counts, Place, push_once};
-use crate::base::hlc::Hlc;
-use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
+use crate::lease::{Attempt, GrantRow, Hold, Rules};
 use crate::message::envelope::{GroupHash, Kept};
-use crate::protocol::lease::{Attempt, GrantRow, Hold, Rules};
-use crate::protocol::op::Change;
+use crate::op::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 
 /// A message's times and group, for those that have some.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,16 +11,16 @@
 use super::reader::{Live, Reader};
 use super::settle::Settling;
 use super::{Place, SetMark, Stream, StreamKind, push_once};
-use crate::base::ids::SubscriptionId;
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
+use crate::lease::{Attempt, Hold};
 use crate::message::envelope::{Envelope, Kept};
-use crate::protocol::lease::{Attempt, Hold};
-use crate::protocol::op::{Change, Seal};
+use crate::op::{Change, Seal};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// Dead and redriven dots, by how often they were redriven and whether they are dead.
 pub type Fates = BTreeMap<(u32, bool), DotSet>;

@@ -1,16 +1,16 @@
 //! Settling: the holder of a lease acknowledges, extends or releases a message.
 
 use super::{Place, Stream, push_once};
-use crate::base::ids::SubscriptionId;
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::dot::Dot;
+use crate::lease::{Attempt, Death, Hold, judge_settle};
 use crate::message::envelope::DeathReason;
-use crate::protocol::lease::{Attempt, Death, Hold, judge_settle};
-use crate::protocol::op::{
+use crate::op::{
     Change, Closes, Reasons, ReleaseOutcome, ReplicaRefusal, SettleAction, SettleItem, SettleOp,
     SettleVote,
 };
-use crate::protocol::stream::held_ms;
+use crate::stream::held_ms;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// A settlement under way.
 pub(super) struct Settling<'a> {

@@ -196,8 +196,8 @@ impl Sizes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::ids::{Boot, NodeId};
     use proptest::prelude::*;
+    use tertulia_base::ids::{Boot, NodeId};
 
     proptest! {
         #[test]

@@ -3,12 +3,12 @@
 use super::known_keys::Identity;
 use super::reader::Mark;
 use super::{Place, Stream, StreamKind, push_once};
-use crate::base::ids::{Boot, NodeId, SubscriptionId};
-use crate::base::rules::{Rule, rule_on};
 use crate::crdt::dot::{Dot, Origin};
 use crate::message::envelope::{Envelope, Kept};
-use crate::protocol::op::{Change, Closes, ReplicaRefusal, StoreOp, StoreVote};
+use crate::op::{Change, Closes, ReplicaRefusal, StoreOp, StoreVote};
 use std::sync::Arc;
+use tertulia_base::ids::{Boot, NodeId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 
 /// The limits of a stream and its deduplication window, from its current settings.
 #[derive(Clone, Copy, Debug)]

@@ -1,17 +1,17 @@
 //! Sends, leases and settlements of a queue; the modules below test the rest.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::base::ids::RequesterId;
-use crate::base::limits;
+use crate::lease::{GrantRow, Hold};
 use crate::message::envelope::GroupHash;
-use crate::protocol::lease::{GrantRow, Hold};
-use crate::protocol::op::{
+use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, Reasons, SettleAction, SettleItem, SettleOp, SettleVote,
     StoreOp, StoreVote,
 };
 use bench::*;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
+use tertulia_base::ids::RequesterId;
+use tertulia_base::limits;
 
 mod bench;
 mod copies;

@@ -1,9 +1,9 @@
 //! The messages that wait to be dispatched: the head of the queue in memory, the rest on disk.
 
 use super::Place;
-use crate::base::limits;
 use crate::message::envelope::Kept;
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::limits;
 
 /// The ready messages at the head of a stream.
 ///
@@ -181,9 +181,9 @@ fn bytes_of(payload: Option<&Kept>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::hlc::Hlc;
-    use crate::base::ids::{Boot, NodeId};
     use crate::crdt::dot::Dot;
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::{Boot, NodeId};
 
     fn place(seq: u64) -> Place {
         let node = NodeId(1);

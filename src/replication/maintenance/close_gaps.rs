@@ -3,25 +3,20 @@
 
 use super::Maintenance;
 use super::links::Link;
-use crate::base::limits::LIVES_KEPT;
-use crate::base::rules::{Rule, rule_on};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Origin;
-use crate::protocol::op::{Answer, Request, StoreOp};
-use crate::protocol::stream::{CopyPath, Lives, done_below, ended, ended_copies, farewell};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::repair::{RepairAnswer, RepairRequest};
-use crate::replication::replica::stream_cell::StreamCell;
+use crate::quorum::coordinator::StreamRef;
+use crate::repair::{RepairAnswer, RepairRequest};
+use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
+use tertulia_base::limits::LIVES_KEPT;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::Origin;
+use tertulia_protocol::op::{Answer, Request, StoreOp};
+use tertulia_protocol::stream::{CopyPath, Lives, done_below, ended, ended_copies, farewell};
 
 impl Maintenance {
     /// Notes that copies went along a link, and closes their gaps in the background when there are many.
-    pub(in crate::replication) fn note_copies(
-        self: &Arc<Self>,
-        cell: &StreamCell,
-        link: &Link,
-        copies: usize,
-    ) {
+    pub(crate) fn note_copies(self: &Arc<Self>, cell: &StreamCell, link: &Link, copies: usize) {
         let (gaps, lives) = cell.closings.note(link.id, copies);
         if gaps {
             let (maintenance, link) = (self.clone(), link.anew());
@@ -37,7 +32,7 @@ impl Maintenance {
 
     /// Forgets ended boots in a stream that this node dispatches, when its context has many of them. Returns
     /// whether it tried.
-    pub(in crate::replication) async fn tidy_lives(&self, cell: &StreamCell) -> bool {
+    pub(crate) async fn tidy_lives(&self, cell: &StreamCell) -> bool {
         if cell.decide(|stream| stream.count_ended_lives()) < LIVES_KEPT {
             return false;
         }

@@ -4,21 +4,21 @@
 //! It acts like a consumer: majority lease, act, settle [F18].
 
 use super::Maintenance;
-use crate::base::ids::SubscriptionId;
-use crate::base::limits::RECEIVE_BYTES_MAX;
-use crate::base::seams::blocking;
-use crate::message::envelope::Kept;
-use crate::protocol::op::{Purpose, ReplicaRefusal};
-use crate::protocol::stream::{Place, Standing};
-use crate::replication::operations::settle::Settled;
-use crate::replication::operations::take::{CHUNK, of};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::quorum::routing::Route;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::replication::replica::{scan, settings};
-use crate::store::WriteClass;
+use crate::operations::settle::Settled;
+use crate::operations::take::{CHUNK, of};
+use crate::quorum::coordinator::StreamRef;
+use crate::quorum::routing::Route;
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
+use crate::replica::{scan, settings};
 use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::limits::RECEIVE_BYTES_MAX;
+use tertulia_base::seams::blocking;
+use tertulia_protocol::message::envelope::Kept;
+use tertulia_protocol::op::{Purpose, ReplicaRefusal};
+use tertulia_protocol::stream::{Place, Standing};
+use tertulia_store::WriteClass;
 
 /// What was done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -121,15 +121,12 @@ impl Maintenance {
     ) -> (Vec<Place>, usize) {
         let found = self.operations.read(stream, places.to_vec(), RECEIVE_BYTES_MAX).await;
         let now_ms = self.replica.service().now_ms();
-        let is_over =
-            |(place, found): (&Place, crate::replication::operations::payloads::Payload)| {
-                match found {
-                    crate::replication::operations::payloads::Payload::Here(kept) => {
-                        (kept.ends_ms(retention_ms) <= now_ms).then_some(*place)
-                    }
-                    _ => None,
-                }
-            };
+        let is_over = |(place, found): (&Place, crate::operations::payloads::Payload)| match found {
+            crate::operations::payloads::Payload::Here(kept) => {
+                (kept.ends_ms(retention_ms) <= now_ms).then_some(*place)
+            }
+            _ => None,
+        };
         let read = found.len();
         (places.iter().zip(found).filter_map(is_over).collect(), read)
     }

@@ -3,17 +3,17 @@
 //! links are forgotten when their originals are over, too [F17].
 
 use super::Maintenance;
-use crate::base::ids::{Generation, SubscriptionId};
-use crate::base::limits::RETIRE_PERIOD;
-use crate::crdt::dot::{Dot, KeyedId};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::repair::{RepairAnswer, RepairRequest};
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::store::WriteClass;
-use crate::telemetry::roster::Worker;
+use crate::quorum::coordinator::StreamRef;
+use crate::repair::{RepairAnswer, RepairRequest};
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::limits::RETIRE_PERIOD;
+use tertulia_base::roster::Worker;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_store::WriteClass;
 
 /// Keyed messages looked at in one go.
 const CHUNK: usize = 2_048;

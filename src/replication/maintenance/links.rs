@@ -5,25 +5,27 @@
 //! is repaired by doing it again.
 
 use super::Maintenance;
-use crate::base::ids::{LinkId, SubscriptionId};
-use crate::base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
-use crate::base::rules::{Rule, rule_on};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::{Dot, KeyedId};
-use crate::message::envelope::{Content, Died, Envelope, Header, Kept, Original, Reason};
-use crate::protocol::lease::Death;
-use crate::protocol::op::{
-    Purpose, ReplicaRefusal, Request, SettleAction, SettleItem, StoreOp, StoreVote,
-};
-use crate::protocol::stream::{Place, Standing};
-use crate::replication::operations::payloads::Payload;
-use crate::replication::operations::purge::item;
-use crate::replication::operations::send::Stored;
-use crate::replication::operations::settle::Settled;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::stream_cell::StreamCell;
+use crate::operations::payloads::Payload;
+use crate::operations::purge::item;
+use crate::operations::send::Stored;
+use crate::operations::settle::Settled;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::{LinkId, SubscriptionId};
+use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::lease::Death;
+use tertulia_protocol::message::envelope::{
+    Content, Died, Envelope, Header, Kept, Original, Reason,
+};
+use tertulia_protocol::op::{
+    Purpose, ReplicaRefusal, Request, SettleAction, SettleItem, StoreOp, StoreVote,
+};
+use tertulia_protocol::stream::{Place, Standing};
 
 /// A one-way connection from a reader of one stream into another stream.
 #[derive(Clone)]

@@ -11,8 +11,8 @@ use super::operations::Operations;
 use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
-use crate::telemetry::roster::Roster;
 use std::sync::Arc;
+use tertulia_base::roster::Roster;
 
 /// Streams in which ended boots are forgotten in one round.
 const TIDY_MAX: usize = 16;

@@ -2,23 +2,23 @@
 //! messages until it runs out [F10].
 
 use super::Maintenance;
-use crate::base::ids::{NodeId, RequesterId, SubscriptionId};
-use crate::base::limits::GRANT_CHECK_TIME;
-use crate::protocol::lease::Hold;
-use crate::protocol::op::{Answer, OpHeader, ReplicaRefusal, Request};
-use crate::protocol::quorum::covers;
-use crate::protocol::stream::Stream;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::repair::{ATTEMPTS_MAX, RepairAnswer, RepairRequest};
-use crate::replication::replica::Replica;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::store::{Ticket, WriteClass};
-use crate::telemetry::roster::Worker;
+use crate::quorum::coordinator::StreamRef;
+use crate::repair::{ATTEMPTS_MAX, RepairAnswer, RepairRequest};
+use crate::replica::Replica;
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
+use tertulia_base::limits::GRANT_CHECK_TIME;
+use tertulia_base::roster::Worker;
+use tertulia_protocol::lease::Hold;
+use tertulia_protocol::op::{Answer, OpHeader, ReplicaRefusal, Request};
+use tertulia_protocol::quorum::covers;
+use tertulia_protocol::stream::Stream;
+use tertulia_store::{Ticket, WriteClass};
 
 /// Grants checked in one go.
 const CHUNK: usize = 256;
@@ -27,7 +27,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(5);
 
 impl Replica {
     /// Promises durably to refuse these ballots, except those whose lease runs here.
-    pub(in crate::replication) async fn disown(
+    pub(crate) async fn disown(
         &self,
         header: &OpHeader,
         reader: SubscriptionId,
@@ -48,7 +48,7 @@ impl Replica {
     }
 
     /// Undoes what a request was granted here, and grants it nothing more [R25].
-    pub(in crate::replication) async fn withdraw(
+    pub(crate) async fn withdraw(
         &self,
         header: &OpHeader,
         reader: SubscriptionId,

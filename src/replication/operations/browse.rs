@@ -3,18 +3,18 @@
 use super::Operations;
 use super::payloads::Payload;
 use super::wire::{Forwarded, Forwardee};
-use crate::base::ids::{Generation, SubscriptionId};
-use crate::base::seams::blocking;
-use crate::message::envelope::{Content, Header, Kept, Reason};
-use crate::protocol::lease::{Death, Hold};
-use crate::protocol::op::{ReplicaRefusal, SettleItem};
-use crate::protocol::stream::{MessageId, Place, Standing};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::quorum::routing::Route;
-use crate::replication::replica::scan;
-use crate::replication::replica::stream_cell::StreamCell;
+use crate::quorum::coordinator::StreamRef;
+use crate::quorum::routing::Route;
+use crate::replica::scan;
+use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::seams::blocking;
+use tertulia_protocol::lease::{Death, Hold};
+use tertulia_protocol::message::envelope::{Content, Header, Kept, Reason};
+use tertulia_protocol::op::{ReplicaRefusal, SettleItem};
+use tertulia_protocol::stream::{MessageId, Place, Standing};
 
 /// Places looked at in one go.
 const STRIDE: usize = 512;
@@ -175,7 +175,7 @@ impl Facts {
 
 impl Operations {
     /// Counts a reader's messages as this replica has them.
-    pub(in crate::replication) async fn count_here(
+    pub(crate) async fn count_here(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -250,10 +250,7 @@ impl Operations {
         }
     }
 
-    pub(in crate::replication) async fn kept_here(
-        &self,
-        stream: &StreamRef,
-    ) -> Result<Totals, ReplicaRefusal> {
+    pub(crate) async fn kept_here(&self, stream: &StreamRef) -> Result<Totals, ReplicaRefusal> {
         let cell = self.replica.cell(stream.generation).await?;
         Ok(cell.decide(|state| Totals {
             messages: state.count(),
@@ -263,7 +260,7 @@ impl Operations {
     }
 
     /// A reader's places on the disk.
-    pub(in crate::replication) async fn places(
+    pub(crate) async fn places(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -435,7 +432,7 @@ impl Operations {
 
     /// The place of an open message. `None` only after so many replicas were asked that no message on a
     /// majority can be missed [F27].
-    pub(in crate::replication) async fn place_or_none(
+    pub(crate) async fn place_or_none(
         &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,

@@ -6,13 +6,13 @@
 use super::Operations;
 use super::stats::CopyState;
 use super::wire::{Forwarded, Forwardee};
-use crate::base::ids::{Generation, NodeId, SubscriptionId};
-use crate::base::limits::{CENSUS_READERS_MAX, CENSUS_TIME};
-use crate::base::seams::blocking;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
+use tertulia_base::limits::{CENSUS_READERS_MAX, CENSUS_TIME};
+use tertulia_base::seams::blocking;
 use tokio::time::Instant;
 
 /// What a queue or subscription holds, as one replica has it.
@@ -56,8 +56,8 @@ impl Operations {
     }
 
     /// Makes the next call count anew.
-    #[cfg(test)]
-    pub(crate) fn forget_counts(&self) {
+    #[cfg(any(test, feature = "checks"))]
+    pub fn forget_counts(&self) {
         self.last_counts.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
@@ -98,7 +98,7 @@ impl Operations {
     }
 
     /// The counts that this node tells others: those of the [`CENSUS_READERS_MAX`] deepest readers that it dispatches.
-    pub(in crate::replication) async fn count_dispatched(self: &Arc<Self>) -> Vec<ReaderCounts> {
+    pub(crate) async fn count_dispatched(self: &Arc<Self>) -> Vec<ReaderCounts> {
         let operations = self.clone();
         let count = move || {
             let all = operations.count_loaded();

@@ -3,15 +3,15 @@
 
 use super::Operations;
 use super::receive::Granted;
-use crate::base::ids::SubscriptionId;
-use crate::base::seams::blocking;
-use crate::crdt::dot::Dot;
-use crate::message::envelope::Reason;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::scan;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::security::sealing::{open_reason, seal_reason};
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::scan;
+use crate::replica::stream_cell::StreamCell;
 use bytes::Bytes;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::seams::blocking;
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::message::envelope::Reason;
+use tertulia_security::sealing::{open_reason, seal_reason};
 
 /// The associated data of an encrypted reason: one of another stream or reader does not open.
 fn bound(stream: &StreamRef, reader: SubscriptionId) -> [u8; 32] {
@@ -38,7 +38,7 @@ impl Operations {
     /// The last failure reason of each message. The disk is read only if one of them has a reason. A reason
     /// that cannot be read or opened is logged and left out: a message without its reason is better than
     /// none.
-    pub(in crate::replication) async fn reasons(
+    pub(crate) async fn reasons(
         &self,
         cell: &StreamCell,
         stream: &StreamRef,
@@ -77,11 +77,7 @@ impl Operations {
     }
 
     /// Adds the last failure reason to the dead messages among some deliveries.
-    pub(in crate::replication) async fn tell_reasons(
-        &self,
-        cell: &StreamCell,
-        granted: &mut Granted,
-    ) {
+    pub(crate) async fn tell_reasons(&self, cell: &StreamCell, granted: &mut Granted) {
         let is_dead = |(i, d): (usize, &super::receive::Delivery)| d.death.map(|_| i);
         let dead: Vec<usize> = granted.deliveries.iter().enumerate().filter_map(is_dead).collect();
         if dead.is_empty() {

@@ -6,14 +6,14 @@ use super::receive::{Granted, ReceiveError, Wanted};
 use super::send::{Outgoing, Sender, Stored};
 use super::settle::Settled;
 use super::store_votes::EarlyAnswers;
-use crate::base::ids::{Generation, SubscriptionId};
-use crate::base::limits::SHORT_WORK_BYTES_MAX;
-use crate::protocol::op::{Reasons, ReplicaRefusal, SettleItem};
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::quorum::coordinator::StreamRef;
 use futures_util::future::{BoxFuture, join_all};
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::limits::SHORT_WORK_BYTES_MAX;
+use tertulia_protocol::op::{Reasons, ReplicaRefusal, SettleItem};
 use tokio::sync::oneshot;
 
 /// Messages and bytes up to which a request is gathered. A longer one pays for its own quorum.

@@ -3,12 +3,12 @@
 //! A request that finds a turn free runs at once, by itself. While two batches are under way further requests wait,
 //! and leave together when one of the two has ended. `quorum::batching` does the same a step later, for calls.
 
-use crate::base::limits::{GATHERED_MESSAGES_MAX, GATHERING_TIME, SHORT_WORK_BYTES_MAX};
-use crate::base::seams::{Spawn, task_from_drop};
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::quorum::coordinator::StreamRef;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_base::limits::{GATHERED_MESSAGES_MAX, GATHERING_TIME, SHORT_WORK_BYTES_MAX};
+use tertulia_base::seams::{Spawn, task_from_drop};
 use tokio::sync::oneshot;
 
 /// Batches under way at once in a lane: one that the disks commit, one that waits for them.
@@ -146,14 +146,14 @@ impl<R: Gathered> Drop for LaneTurn<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::ids::{Generation, NodeId};
-    use crate::base::rng::SystemRng;
-    use crate::base::seams::SystemSpawn;
-    use crate::layout::view::{View, ViewId};
-    use crate::replication::quorum::deadline::Deadline;
-    use crate::security::keys::DataKey;
+    use crate::quorum::deadline::Deadline;
     use futures_util::future::join_all;
     use std::time::Duration;
+    use tertulia_base::ids::{Generation, NodeId};
+    use tertulia_base::rng::SystemRng;
+    use tertulia_base::seams::SystemSpawn;
+    use tertulia_protocol::layout::view::{View, ViewId};
+    use tertulia_security::keys::DataKey;
     use tokio::time::Instant;
 
     /// A request whose batch takes as long as its first one says.

@@ -3,13 +3,13 @@
 use super::Operations;
 use super::receive::{Granted, Lease, Wanted};
 use super::settle::Settled;
-use crate::base::clock::Clock as _;
-use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::base::rules::{Rule, rule_on};
-use crate::protocol::op::{Answer, Request, SettleAction, SettleItem};
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::quorum::coordinator::StreamRef;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::clock::Clock as _;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::op::{Answer, Request, SettleAction, SettleItem};
 
 /// How often a withdrawal is tried, and the first pause between two tries; each next one is twice
 /// as long.
@@ -18,7 +18,7 @@ const WITHDRAW_PAUSE: Duration = Duration::from_millis(50);
 
 /// A receive that another node runs. When this is dropped without an answer, all that the request was granted
 /// is withdrawn, also if the client is gone [R25].
-pub(in crate::replication) struct Unanswered {
+pub(crate) struct Unanswered {
     operations: Arc<Operations>,
     stream: StreamRef,
     reader: SubscriptionId,
@@ -27,7 +27,7 @@ pub(in crate::replication) struct Unanswered {
 }
 
 impl Unanswered {
-    pub(in crate::replication) fn of(
+    pub(crate) fn of(
         operations: &Arc<Operations>,
         stream: &StreamRef,
         wanted: &Wanted,
@@ -39,7 +39,7 @@ impl Unanswered {
         Self { operations, stream, reader: wanted.reader, requester }
     }
 
-    pub(in crate::replication) fn is_answered(&mut self) {
+    pub(crate) fn is_answered(&mut self) {
         self.requester = None;
     }
 }
@@ -126,7 +126,7 @@ impl Operations {
     }
 
     /// Gives back leases whose messages were never handed out, in the background.
-    pub(in crate::replication) fn withdraw(
+    pub(crate) fn withdraw(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -136,7 +136,7 @@ impl Operations {
         self.withdraw_items(stream, reader, items);
     }
 
-    pub(in crate::replication) fn withdraw_items(
+    pub(crate) fn withdraw_items(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,

@@ -9,17 +9,17 @@ use super::hand_back::Unanswered;
 use super::receive::{Granted, ReceiveError, Wanted};
 use super::send::{Outgoing, Sender, Stored};
 use super::wire::{DISPATCH_TIME, FORWARD_CALL, Forwarded, Forwardee};
-use crate::base::clock::Clock;
-use crate::base::ids::NodeId;
-use crate::protocol::op::ReplicaRefusal;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::quorum::deadline::Deadline;
-use crate::replication::quorum::peers::CallError;
+use crate::quorum::coordinator::StreamRef;
+use crate::quorum::deadline::Deadline;
+use crate::quorum::peers::CallError;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::clock::Clock;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::op::ReplicaRefusal;
 
 impl Operations {
-    pub(in crate::replication) async fn hand_on(
+    pub(crate) async fn hand_on(
         &self,
         node: NodeId,
         operation: Forwarded,
@@ -32,7 +32,7 @@ impl Operations {
     }
 
     /// Hands on an operation that may run twice: asks one node after another until one answers.
-    pub(in crate::replication) async fn hand_on_repeatable(
+    pub(crate) async fn hand_on_repeatable(
         &self,
         nodes: Vec<NodeId>,
         deadline: Deadline,
@@ -53,7 +53,7 @@ impl Operations {
     ///
     /// # Errors
     /// None of them was able, and nothing is stored: another replica may run the send.
-    pub(in crate::replication) async fn hand_on_store(
+    pub(crate) async fn hand_on_store(
         &self,
         nodes: Vec<NodeId>,
         stream: &StreamRef,
@@ -89,7 +89,7 @@ impl Operations {
     }
 
     /// Has the dispatcher lease messages. `None`: none of `nodes` can be reached.
-    pub(in crate::replication) async fn hand_on_receive(
+    pub(crate) async fn hand_on_receive(
         self: &Arc<Self>,
         nodes: Vec<NodeId>,
         stream: &StreamRef,

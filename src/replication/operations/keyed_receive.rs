@@ -8,21 +8,21 @@ use super::Operations;
 use super::payloads::Payload;
 use super::receive::{Delivery, Granted, Lease, ReceiveError, Wanted};
 use super::settle::Settled;
-use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::base::rules::{Rule, rule_on};
-use crate::crdt::dot::Dot;
-use crate::protocol::lease::Attempt;
-use crate::protocol::op::{Answer, OpHeader, ReplicaRefusal, Request, SettleAction};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::Replica;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::store::Ticket;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::Replica;
+use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::lease::Attempt;
+use tertulia_protocol::op::{Answer, OpHeader, ReplicaRefusal, Request, SettleAction};
+use tertulia_store::Ticket;
 
 impl Replica {
     /// What is leased to a request here.
-    pub(in crate::replication) async fn held(
+    pub(crate) async fn held(
         &self,
         header: &OpHeader,
         reader: SubscriptionId,
@@ -40,7 +40,7 @@ impl Operations {
     ///
     /// # Errors
     /// [`ReceiveError::NoQuorum`]: no majority answered.
-    pub(in crate::replication) async fn repeat(
+    pub(crate) async fn repeat(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,

@@ -28,10 +28,10 @@ pub mod wire;
 use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
-use crate::base::limits::LARGE_READS_BYTES_MAX;
 use gathered::{GatheredReceive, GatheredSend, GatheredSettlement};
 use gathering::Gatherer;
 use std::sync::Arc;
+use tertulia_base::limits::LARGE_READS_BYTES_MAX;
 use tokio::sync::Semaphore;
 
 /// Runs what clients ask for.

@@ -3,19 +3,19 @@
 
 use super::Operations;
 use super::receive::{Picked, Wanted};
-use crate::base::limits::{LARGE_READS_BYTES_MAX, SMALL_READ_BYTES_MAX};
-use crate::base::seams::blocking;
-use crate::message::envelope::{Content, Kept};
-use crate::protocol::stream::Place;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::scan;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::scan;
 use std::sync::Arc;
+use tertulia_base::limits::{LARGE_READS_BYTES_MAX, SMALL_READ_BYTES_MAX};
+use tertulia_base::seams::blocking;
+use tertulia_protocol::message::envelope::{Content, Kept};
+use tertulia_protocol::stream::Place;
 use tokio::sync::OwnedSemaphorePermit;
 
 impl Operations {
     /// Opens what was picked, from memory or from the disk. What does not open is a hole: it is
     /// counted and left to repair, never delivered and never taken for settled [R13].
-    pub(in crate::replication) async fn open(
+    pub(crate) async fn open(
         self: &Arc<Self>,
         mut picked: Picked,
         stream: &StreamRef,
@@ -70,7 +70,7 @@ impl Operations {
     }
 
     /// Reads payloads in order until they have `bytes_max` bytes.
-    pub(in crate::replication) async fn read(
+    pub(crate) async fn read(
         &self,
         stream: &StreamRef,
         places: Vec<Place>,
@@ -141,7 +141,7 @@ impl Operations {
 }
 
 /// What became of reading a payload.
-pub(in crate::replication) enum Payload {
+pub(crate) enum Payload {
     /// It is here.
     Here(Kept),
     /// Its row is gone or damaged.
@@ -150,16 +150,16 @@ pub(in crate::replication) enum Payload {
     Later,
 }
 
-pub(in crate::replication) struct OpenMessage {
-    pub(in crate::replication) place: Place,
-    pub(in crate::replication) content: Content,
-    pub(in crate::replication) kept: Kept,
+pub(crate) struct OpenMessage {
+    pub(crate) place: Place,
+    pub(crate) content: Content,
+    pub(crate) kept: Kept,
 }
 
 /// Opened messages, still only picked.
-pub(in crate::replication) struct Opened {
-    pub(in crate::replication) messages: Vec<OpenMessage>,
-    pub(in crate::replication) picked: Picked,
+pub(crate) struct Opened {
+    pub(crate) messages: Vec<OpenMessage>,
+    pub(crate) picked: Picked,
     /// Nothing of what was picked could be read: looking again finds the same.
-    pub(in crate::replication) is_stuck: bool,
+    pub(crate) is_stuck: bool,
 }

@@ -3,17 +3,17 @@
 use super::Operations;
 use super::settle::Settled;
 use super::wire::{Forwarded, Forwardee};
-use crate::base::hlc::Hlc;
-use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::protocol::op::{
-    Answer, ReplicaRefusal, Request, SettleAction, SettleItem, SubscriptionOp,
-};
-use crate::protocol::quorum::Tally;
-use crate::protocol::stream::{MessageId, Place, PurgeScope};
-use crate::replication::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
-use crate::replication::quorum::routing::Route;
+use crate::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
+use crate::quorum::routing::Route;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_protocol::op::{
+    Answer, ReplicaRefusal, Request, SettleAction, SettleItem, SubscriptionOp,
+};
+use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::stream::{MessageId, Place, PurgeScope};
 
 /// What a redrive did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,7 +134,7 @@ impl Operations {
 
     /// Has a majority of the replicas change a stream's readers; returns the greatest count that one of them
     /// answers.
-    pub(in crate::replication) async fn count_up(
+    pub(crate) async fn count_up(
         &self,
         stream: &StreamRef,
         request: Request,
@@ -166,7 +166,7 @@ impl Operations {
     }
 
     /// Has every replica change a stream's readers; false when one did not answer.
-    pub(in crate::replication) async fn count_all(
+    pub(crate) async fn count_all(
         &self,
         stream: &StreamRef,
         request: Request,
@@ -234,7 +234,7 @@ fn by_name((hlc, dot): Place) -> Place {
 }
 
 /// A settlement that needs no lease.
-pub(in crate::replication) fn item(place: Place, action: SettleAction) -> SettleItem {
+pub(crate) fn item(place: Place, action: SettleAction) -> SettleItem {
     let requester = RequesterId([0; 16]);
     SettleItem { place, requester, counter: 0, receive_count: 0, failure_count: 0, action }
 }

@@ -7,24 +7,24 @@
 use super::Operations;
 use super::payloads::{OpenMessage, Opened};
 use super::refused_grants::Heard;
-use crate::base::clock::Clock;
-use crate::base::ids::{RequesterId, SubscriptionId};
-use crate::base::rules::{Rule, rule_on};
-use crate::crdt::dot::Dot;
-use crate::message::envelope::{Content, Header, Reason};
-use crate::protocol::lease::Death;
-use crate::protocol::op::{
-    Answer, LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaRefusal, Request, SettleAction,
-    SettleItem,
-};
-use crate::protocol::quorum::Tally;
-use crate::protocol::stream::{PickedMessage, Place};
-use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
-use crate::replication::quorum::routing::Route;
-use crate::replication::replica::stream_cell::{Side, StreamCell};
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::quorum::routing::Route;
+use crate::replica::stream_cell::{Side, StreamCell};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::clock::Clock;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::lease::Death;
+use tertulia_protocol::message::envelope::{Content, Header, Reason};
+use tertulia_protocol::op::{
+    Answer, LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaRefusal, Request, SettleAction,
+    SettleItem,
+};
+use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::stream::{PickedMessage, Place};
 
 /// How often a receive looks for other messages after other requests won what it found. The random pauses
 /// between are this long at first, in ms, and may double each time, up to the longest.
@@ -126,12 +126,12 @@ pub enum ReceiveError {
 }
 
 /// Picked messages: they go back to their places unless they are granted.
-pub(in crate::replication) struct Picked {
-    pub(in crate::replication) cell: Arc<StreamCell>,
-    pub(in crate::replication) operations: Arc<Operations>,
-    pub(in crate::replication) reader: SubscriptionId,
-    pub(in crate::replication) side: Side,
-    pub(in crate::replication) messages: Vec<PickedMessage>,
+pub(crate) struct Picked {
+    pub(crate) cell: Arc<StreamCell>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) reader: SubscriptionId,
+    pub(crate) side: Side,
+    pub(crate) messages: Vec<PickedMessage>,
 }
 
 impl Drop for Picked {
@@ -155,13 +155,13 @@ impl Drop for Picked {
 
 /// Leased messages on their way to the client: the leases are withdrawn unless they are handed over.
 pub struct Granted {
-    pub(in crate::replication) operations: Arc<Operations>,
-    pub(in crate::replication) stream: StreamRef,
-    pub(in crate::replication) reader: SubscriptionId,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) stream: StreamRef,
+    pub(crate) reader: SubscriptionId,
     /// What was won, in dispatch order.
     pub deliveries: Vec<Delivery>,
     /// The answer to an earlier try may have handed them over already: then they are not withdrawn.
-    pub(in crate::replication) is_repeat: bool,
+    pub(crate) is_repeat: bool,
 }
 
 impl Granted {
@@ -215,14 +215,14 @@ impl Operations {
     }
 
     /// The id of one try of a receive [F9]. The tries of a keyed request share a part of it.
-    pub(in crate::replication) fn requester(&self, wanted: &Wanted) -> RequesterId {
+    pub(crate) fn requester(&self, wanted: &Wanted) -> RequesterId {
         match wanted.requester {
             Some(request) => request.another_try(self.coordinator.rng()),
             None => RequesterId::random(self.coordinator.rng()),
         }
     }
 
-    pub(in crate::replication) async fn receive_here(
+    pub(crate) async fn receive_here(
         self: &Arc<Self>,
         stream: &StreamRef,
         wanted: &Wanted,
@@ -399,9 +399,8 @@ impl Operations {
         self: &Arc<Self>,
         mut granted: Granted,
         request: QuorumRequest,
-        local: impl Future<
-            Output = Result<crate::protocol::op::Reply, crate::replication::replica::StoreFailed>,
-        > + Send
+        local: impl Future<Output = Result<tertulia_protocol::op::Reply, crate::replica::StoreFailed>>
+        + Send
         + 'static,
     ) -> Result<Granted, ReceiveError> {
         let asked = granted.stream.clone();

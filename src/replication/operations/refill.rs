@@ -1,21 +1,21 @@
 //! Reading a stream on from the disk, where the window in memory ends.
 
 use super::Operations;
-use crate::base::ids::SubscriptionId;
-use crate::base::limits;
-use crate::base::seams::blocking;
-use crate::protocol::op::ReplicaRefusal;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::scan;
-use crate::replication::replica::stream_cell::{Side, StreamCell};
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::scan;
+use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::limits;
+use tertulia_base::seams::blocking;
+use tertulia_protocol::op::ReplicaRefusal;
 
 /// Places read from the disk in one go.
 const REFILL: usize = limits::WINDOW_MESSAGES_MAX / 2;
 
 impl Operations {
     /// Reads the next places from the disk, where the window ends.
-    pub(in crate::replication) async fn refill(
+    pub(crate) async fn refill(
         &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,

@@ -3,14 +3,14 @@
 
 use super::Operations;
 use super::receive::Granted;
-use crate::base::ids::{NodeId, SubscriptionId};
-use crate::crdt::dot::Dot;
-use crate::protocol::op::{Failures, LeaseVote};
-use crate::protocol::stream::Place;
-use crate::replication::repair::{ATTEMPTS_MAX, RepairAnswer, RepairRequest};
-use crate::replication::replica::stream_cell::StreamCell;
+use crate::repair::{ATTEMPTS_MAX, RepairAnswer, RepairRequest};
+use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::op::{Failures, LeaseVote};
+use tertulia_protocol::stream::Place;
 use tokio::time::Instant;
 
 /// How long a message is skipped that other replicas have under lease, paused, or with another content. By
@@ -23,7 +23,7 @@ const LEASES_PERIOD: Duration = Duration::from_secs(1);
 
 /// What the votes on a lease say beside yes and no.
 #[derive(Default)]
-pub(in crate::replication) struct Heard {
+pub(crate) struct Heard {
     /// The highest counter that others have seen.
     highest: u64,
     /// Messages that failed too often, as others count.
@@ -39,7 +39,7 @@ pub(in crate::replication) struct Heard {
 }
 
 impl Heard {
-    pub(in crate::replication) fn note(&mut self, node: NodeId, place: Place, vote: LeaseVote) {
+    pub(crate) fn note(&mut self, node: NodeId, place: Place, vote: LeaseVote) {
         match vote {
             LeaseVote::LowBallot { above } => self.highest = self.highest.max(above),
             LeaseVote::Exhausted { failures } => {
@@ -66,7 +66,7 @@ impl Operations {
     /// skipped until then unless they were won. If nothing was won, this replica first learns what others
     /// know of the stream: after an absence it would find the same messages again and again, and never those
     /// behind them.
-    pub(in crate::replication) async fn heed(&self, granted: &Granted, heard: Heard) {
+    pub(crate) async fn heed(&self, granted: &Granted, heard: Heard) {
         let Heard { highest, exhausted, mut contested, mut held, mut paused, is_behind } = heard;
         let (replica, reader) = (&self.replica, granted.reader);
         if !contested.is_empty() {

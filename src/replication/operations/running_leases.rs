@@ -1,25 +1,25 @@
 //! Finds the lease that runs on a message, for a manager who ends it without its receipt [R57].
 
 use super::Operations;
-use crate::base::ids::{NodeId, SubscriptionId};
-use crate::base::limits::COUNT_TIME;
-use crate::base::rules::{Rule, rule_on};
-use crate::crdt::dot::Dot;
-use crate::layout::view::View;
-use crate::protocol::lease::Attempt;
-use crate::protocol::op::{Answer, OpHeader, ReplicaRefusal, Request};
-use crate::protocol::quorum::reached;
-use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
-use crate::replication::replica::Replica;
-use crate::store::Ticket;
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::replica::Replica;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::limits::COUNT_TIME;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::lease::Attempt;
+use tertulia_protocol::op::{Answer, OpHeader, ReplicaRefusal, Request};
+use tertulia_protocol::quorum::reached;
+use tertulia_store::Ticket;
 use tokio::sync::Notify;
 
 impl Replica {
     /// Answers with the consumer's lease that runs on a message here, if there is one.
-    pub(in crate::replication) async fn lease_on(
+    pub(crate) async fn lease_on(
         &self,
         header: &OpHeader,
         reader: SubscriptionId,

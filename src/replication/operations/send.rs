@@ -3,24 +3,24 @@
 use super::Operations;
 use super::gathered::{GatheredSend, is_short};
 use super::store_votes::EarlyAnswers;
-use crate::base::clock::Clock;
-use crate::base::hlc::Hlc;
-use crate::base::ids::{SubscriptionId, UserId};
-use crate::base::seams::long_work;
-use crate::crdt::dot::Dot;
-use crate::message::envelope::{Content, Envelope, GroupHash, Header, Original};
-use crate::protocol::op::{ReplicaRefusal, Reply, Request, StoreVote};
-use crate::protocol::stream::{MessageId, StreamKind};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::quorum::routing::Route;
-use crate::replication::replica::StoreFailed;
-use crate::replication::replica::routes::Routes;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::security::sealing::{content_mac, seal_message};
-use crate::store::WriteClass;
+use crate::quorum::coordinator::StreamRef;
+use crate::quorum::routing::Route;
+use crate::replica::StoreFailed;
+use crate::replica::routes::Routes;
+use crate::replica::rows::ROW_BYTES;
 use serde::{Deserialize, Serialize};
 use std::future::Future;
 use std::sync::Arc;
+use tertulia_base::clock::Clock;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{SubscriptionId, UserId};
+use tertulia_base::seams::long_work;
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
+use tertulia_protocol::op::{ReplicaRefusal, Reply, Request, StoreVote};
+use tertulia_protocol::stream::{MessageId, StreamKind};
+use tertulia_security::sealing::{content_mac, seal_message};
+use tertulia_store::WriteClass;
 
 /// How often filters are evaluated anew because the subscriptions have changed.
 const SETS_MAX: usize = 64;
@@ -136,7 +136,7 @@ impl Operations {
         self.store_here(stream, sender, messages, all_copies).await
     }
 
-    pub(in crate::replication) async fn store_here(
+    pub(crate) async fn store_here(
         self: &Arc<Self>,
         stream: &StreamRef,
         sender: &Sender,
@@ -302,29 +302,20 @@ impl Operations {
         }
     }
 
-    pub(in crate::replication) fn group_hash(
-        &self,
-        stream: &StreamRef,
-        content: &Content,
-    ) -> Option<GroupHash> {
+    pub(crate) fn group_hash(&self, stream: &StreamRef, content: &Content) -> Option<GroupHash> {
         let group = content.group.as_ref()?;
         let hash = content_mac(&stream.key, &[b"group", group.as_bytes()]);
         Some(GroupHash(hash[..16].try_into().expect("16 of 32 bytes")))
     }
 
     /// The content hash of a linked copy: of its content, its sender and its time to live.
-    pub(in crate::replication) fn copy_mac(
-        &self,
-        stream: &StreamRef,
-        plain: &[u8],
-        source: &Header,
-    ) -> [u8; 32] {
+    pub(crate) fn copy_mac(&self, stream: &StreamRef, plain: &[u8], source: &Header) -> [u8; 32] {
         let times = source.ttl_ms.to_le_bytes();
         content_mac(&stream.key, &[b"copy", plain, &source.sender.0, &times])
     }
 
     /// `original`: what it is a copy of.
-    pub(in crate::replication) fn seal_message(
+    pub(crate) fn seal_message(
         &self,
         stream: &StreamRef,
         (header, original): (Header, Option<Arc<Original>>),
@@ -349,7 +340,7 @@ async fn readers_of(routes: &Routes, messages: &[&Outgoing]) -> Vec<Vec<Subscrip
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crdt::dot::KeyedId;
+    use tertulia_protocol::crdt::dot::KeyedId;
 
     #[test]
     fn r30_a_second_round_does_not_take_back_what_the_first_one_stored() {

@@ -2,14 +2,14 @@
 
 use super::Operations;
 use super::gathered::{GatheredSettlement, is_short};
-use crate::base::ids::SubscriptionId;
-use crate::protocol::op::{
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::quorum::peers::CallError;
+use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_protocol::op::{
     Answer, QuorumOutcome, Reasons, ReplicaRefusal, Request, SettleItem, SettleOp, SettleVote,
 };
-use crate::protocol::quorum::Tally;
-use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
-use crate::replication::quorum::peers::CallError;
-use std::sync::Arc;
+use tertulia_protocol::quorum::Tally;
 
 /// How the settlement of one message ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,8 +176,8 @@ fn verdict(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::ids::NodeId;
-    use crate::layout::view::{View, ViewId};
+    use tertulia_base::ids::NodeId;
+    use tertulia_protocol::layout::view::{View, ViewId};
 
     /// G3: its consumer would drop its work, though the lease runs.
     #[test]

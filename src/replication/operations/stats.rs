@@ -4,15 +4,15 @@
 use super::Operations;
 use super::browse::Stats;
 use super::wire::{Forwarded, Forwardee};
-use crate::base::ids::{Generation, NodeId, SubscriptionId};
-use crate::base::limits::{BEHIND_TIME, COUNT_TIME};
-use crate::base::seams::blocking;
-use crate::protocol::op::ReplicaRefusal;
-use crate::replication::quorum::coordinator::StreamRef;
+use crate::quorum::coordinator::StreamRef;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
+use tertulia_base::limits::{BEHIND_TIME, COUNT_TIME};
+use tertulia_base::seams::blocking;
+use tertulia_protocol::op::ReplicaRefusal;
 
 /// What the replicas of a stream count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,19 +3,19 @@
 use super::Operations;
 use super::send::Stored;
 use super::store_votes::{EarlyAnswers, Sent};
-use crate::base::rules::{Rule, rule_on};
-use crate::message::envelope::Envelope;
-use crate::protocol::op::{Answer, ReplicaRefusal, Reply, Request, StoreOp, StoreVote};
-use crate::protocol::quorum::Tally;
-use crate::protocol::stream::MessageId;
-use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
-use crate::replication::quorum::peers::CallError;
-use crate::replication::replica::StoreFailed;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::store::WriteClass;
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::quorum::peers::CallError;
+use crate::replica::StoreFailed;
+use crate::replica::rows::ROW_BYTES;
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::op::{Answer, ReplicaRefusal, Reply, Request, StoreOp, StoreVote};
+use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::stream::MessageId;
+use tertulia_store::WriteClass;
 use tokio::sync::Notify;
 
 /// How long `durability=all` waits for the copies beyond the majority.
@@ -24,7 +24,7 @@ const ALL_COPIES_TIME: Duration = Duration::from_secs(5);
 impl Operations {
     /// Has replicas store messages and counts their votes. When the layout changes meanwhile all replicas are
     /// asked anew: votes of two views are never added up [R3].
-    pub(in crate::replication) async fn count_stores(
+    pub(crate) async fn count_stores(
         &self,
         stream: &StreamRef,
         request: Arc<Request>,

@@ -1,14 +1,13 @@
 //! Counts the replicas' votes on storing one message.
 
 use super::send::Stored;
-use crate::base::ids::NodeId;
-use crate::protocol::op::{QuorumOutcome, ReplicaRefusal, StoreVote};
-use crate::protocol::quorum::Tally;
-use crate::protocol::stream::MessageId;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::op::{QuorumOutcome, ReplicaRefusal, StoreVote};
+use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::stream::MessageId;
 
 /// Called while a round goes on, with the messages that are stored by now, by their positions.
-pub(in crate::replication) type EarlyAnswers<'a> =
-    dyn FnMut(&dyn Fn(usize) -> Option<Stored>) + Send + 'a;
+pub(crate) type EarlyAnswers<'a> = dyn FnMut(&dyn Fn(usize) -> Option<Stored>) + Send + 'a;
 
 /// One message while replicas are asked.
 pub(super) struct Sent {

@@ -4,19 +4,19 @@
 use super::Operations;
 use super::payloads::Payload;
 use super::wire::{Forwarded, Forwardee};
-use crate::base::ids::{NodeId, SubscriptionId};
-use crate::base::limits::RECEIVE_BYTES_MAX;
-use crate::base::rules::{Rule, rule_on};
-use crate::message::envelope::Content;
-use crate::protocol::filter::{KnownKeys, Matcher};
-use crate::protocol::op::{ReplicaRefusal, Request, SubscriptionOp};
-use crate::protocol::record::Filter;
-use crate::protocol::stream::{Place, SubscriptionSet};
-use crate::replication::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
-use crate::replication::quorum::routing::Route;
-use crate::replication::repair::{RepairAnswer, RepairError, RepairRequest};
-use crate::replication::replica::stream_cell::StreamCell;
+use crate::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
+use crate::quorum::routing::Route;
+use crate::repair::{RepairAnswer, RepairError, RepairRequest};
+use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::limits::RECEIVE_BYTES_MAX;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::filter::{KnownKeys, Matcher};
+use tertulia_protocol::message::envelope::Content;
+use tertulia_protocol::op::{ReplicaRefusal, Request, SubscriptionOp};
+use tertulia_protocol::record::Filter;
+use tertulia_protocol::stream::{Place, SubscriptionSet};
 use tokio::time::Instant;
 
 /// Messages that a new reader adopts in one go.
@@ -185,11 +185,7 @@ impl Operations {
     /// Only needed for keyed messages. One that is evaluated on an older set is refused by a majority, but
     /// stays on this replica and spreads by repair. The retry is then answered as a duplicate, and a reader
     /// that had joined before the first attempt never gets it [R36]. A message without a key is sent anew.
-    pub(in crate::replication) async fn confirm_set(
-        &self,
-        stream: &StreamRef,
-        cell: &Arc<StreamCell>,
-    ) -> bool {
+    pub(crate) async fn confirm_set(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
         if stream.view.replicas() == [self.replica.node()]
             || !rule_on(Rule::KeyedPublishSeesAllReaders)
         {

@@ -2,25 +2,25 @@
 
 use super::Operations;
 use super::purge::item;
-use crate::base::ids::{NodeId, RequesterId, SubscriptionId};
-use crate::protocol::op::{
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::replica::stream_cell::StreamCell;
+use std::sync::Arc;
+use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
+use tertulia_protocol::op::{
     Answer, LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaRefusal, Request, SettleAction,
     SettleItem,
 };
-use crate::protocol::quorum::Tally;
-use crate::protocol::stream::{Place, Stream};
-use crate::replication::quorum::coordinator::{QuorumRequest, StreamRef};
-use crate::replication::replica::stream_cell::StreamCell;
-use std::sync::Arc;
+use tertulia_protocol::quorum::Tally;
+use tertulia_protocol::stream::{Place, Stream};
 
 /// Messages dealt with in one go.
-pub(in crate::replication) const CHUNK: usize = 500;
+pub(crate) const CHUNK: usize = 500;
 /// How long the broker leases messages for itself, in ms.
 const HOLD_MS: u64 = 30_000;
 
 impl Operations {
     /// Buries messages that have failed too often; answers how many.
-    pub(in crate::replication) async fn bury(
+    pub(crate) async fn bury(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
@@ -35,7 +35,7 @@ impl Operations {
 
     /// Leases messages to the broker. Returns an acknowledgement, yet to be sent, for each that a majority
     /// granted.
-    pub(in crate::replication) async fn take(
+    pub(crate) async fn take(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -108,7 +108,7 @@ impl Operations {
 }
 
 /// The messages that are to be dropped, or those that are to be buried, as `wanted` says.
-pub(in crate::replication) fn of(doomed: &[(Place, Purpose)], wanted: Purpose) -> Vec<Place> {
+pub(crate) fn of(doomed: &[(Place, Purpose)], wanted: Purpose) -> Vec<Place> {
     doomed.iter().filter(|(_, purpose)| *purpose == wanted).map(|(place, _)| *place).collect()
 }
 

@@ -2,16 +2,16 @@
 
 use super::Operations;
 use super::wire::{Forwarded, Forwardee};
-use crate::base::ids::{NodeId, SubscriptionId};
-use crate::base::limits::WATCH_TIME;
-use crate::protocol::op::ReplicaRefusal;
-use crate::protocol::stream::Stream;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::quorum::routing::Route;
-use crate::replication::replica::stream_cell::{Bell, Side, StreamCell};
+use crate::quorum::coordinator::StreamRef;
+use crate::quorum::routing::Route;
+use crate::replica::stream_cell::{Bell, Side, StreamCell};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::limits::WATCH_TIME;
+use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::stream::Stream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// How long the answer of a watch may take on top of [`WATCH_TIME`].

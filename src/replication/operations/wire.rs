@@ -4,15 +4,15 @@ use super::browse::{Browse, Browsed, Seen, Stats};
 use super::purge::Redriven;
 use super::receive::{Delivery, ReceiveError, Wanted};
 use super::send::{Outgoing, Sender, Stored};
-use crate::base::ids::{Generation, RequesterId, SubscriptionId};
-use crate::base::limits::OPERATION_TIME;
-use crate::protocol::op::ReplicaRefusal;
-use crate::protocol::record::Filter;
-use crate::protocol::stream::MessageId;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::stream_cell::Side;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::stream_cell::Side;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_base::limits::OPERATION_TIME;
+use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::record::Filter;
+use tertulia_protocol::stream::MessageId;
 
 /// The RPC kind of operations that are handed on.
 pub const FORWARD_CALL: u16 = 3;
@@ -23,8 +23,8 @@ pub(super) const DISPATCH_TIME: Duration = Duration::from_secs(2);
 /// The stream that an operation is about, as its sender knows it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct StreamVersion {
-    pub(in crate::replication) generation: Generation,
-    pub(in crate::replication) record_version: u64,
+    pub(crate) generation: Generation,
+    pub(crate) record_version: u64,
 }
 
 /// An operation that is handed on. Sent as postcard: only appended to.
@@ -92,7 +92,7 @@ pub enum Forwardee {
 }
 
 impl StreamRef {
-    pub(in crate::replication) fn target(&self) -> StreamVersion {
+    pub(crate) fn target(&self) -> StreamVersion {
         StreamVersion { generation: self.generation, record_version: self.record_version }
     }
 }

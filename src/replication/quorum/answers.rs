@@ -1,13 +1,13 @@
 //! The answers of replicas to one request. The coordinator is woken only when there are enough to decide.
 
 use super::peers::CallError;
-use crate::base::ids::NodeId;
-use crate::protocol::op::Answer;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::op::Answer;
 
 /// What one replica answered.
-pub(in crate::replication) type NodeAnswer = (NodeId, Result<Answer, CallError>);
+pub(crate) type NodeAnswer = (NodeId, Result<Answer, CallError>);
 
 #[derive(Default)]
 struct AnswerQueue {
@@ -19,24 +19,24 @@ struct AnswerQueue {
 
 /// The sending end: each answer is put in here.
 #[derive(Clone)]
-pub(in crate::replication) struct Answers(Arc<Mutex<AnswerQueue>>);
+pub(crate) struct Answers(Arc<Mutex<AnswerQueue>>);
 
 /// The receiving end: the coordinator awaits the answers here.
-pub(in crate::replication) struct Answered(Arc<Mutex<AnswerQueue>>);
+pub(crate) struct Answered(Arc<Mutex<AnswerQueue>>);
 
 fn lock(state: &Mutex<AnswerQueue>) -> MutexGuard<'_, AnswerQueue> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Both ends for one request. The receiving end is woken only once `fewest` replicas have answered.
-pub(in crate::replication) fn answers(fewest: usize) -> (Answers, Answered) {
+pub(crate) fn answers(fewest: usize) -> (Answers, Answered) {
     let state = Arc::new(Mutex::new(AnswerQueue { missing: fewest, ..AnswerQueue::default() }));
     (Answers(state.clone()), Answered(state))
 }
 
 impl Answers {
     /// A replica answered.
-    pub(in crate::replication) fn tell(&self, told: NodeAnswer) {
+    pub(crate) fn tell(&self, told: NodeAnswer) {
         let asker = {
             let mut state = lock(&self.0);
             state.told.push(told);
@@ -51,7 +51,7 @@ impl Answers {
 
 impl Answered {
     /// All answers since the last call, in order of arrival; at least one.
-    pub(in crate::replication) async fn next(&mut self) -> Vec<NodeAnswer> {
+    pub(crate) async fn next(&mut self) -> Vec<NodeAnswer> {
         std::future::poll_fn(|context| {
             let mut state = lock(&self.0);
             if state.missing == 0 && !state.told.is_empty() {
@@ -66,7 +66,7 @@ impl Answered {
     }
 
     /// The answers that came but were too few to wake the receiving end.
-    pub(in crate::replication) fn rest(self) -> Vec<NodeAnswer> {
+    pub(crate) fn rest(self) -> Vec<NodeAnswer> {
         std::mem::take(&mut lock(&self.0).told)
     }
 }

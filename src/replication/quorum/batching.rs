@@ -8,34 +8,34 @@
 use super::answers::Answers;
 use super::deadline::Deadline;
 use super::peers::{CallError, Peer};
-use crate::base::ids::{Generation, NodeId};
-use crate::base::limits::{
-    CALLS_DATA_MAX, CARRIED_BYTES_MAX, CARRIED_MESSAGES_MAX, CARRIED_WAITING_BYTES_MAX,
-};
-use crate::base::rules::{Rule, rule_on};
-use crate::base::seams::Spawn;
-use crate::crdt::context::DotSet;
-use crate::protocol::op::{Answer, LeaseVote, ReplicaRefusal, Reply, Request, StoreOp};
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::{
+    CALLS_DATA_MAX, CARRIED_BYTES_MAX, CARRIED_MESSAGES_MAX, CARRIED_WAITING_BYTES_MAX,
+};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::seams::Spawn;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::op::{Answer, LeaseVote, ReplicaRefusal, Reply, Request, StoreOp};
 
 /// Calls under way at once per queue: one that the replica commits, one that waits there.
 const COURIERS_MAX: usize = 2;
 
 /// A request on its way to one replica.
-pub(in crate::replication) struct PeerCall {
-    pub(in crate::replication) request: Arc<Request>,
+pub(crate) struct PeerCall {
+    pub(crate) request: Arc<Request>,
     /// The request with payloads, sent to a replica that lacks one [R27].
-    pub(in crate::replication) fallback: Option<Arc<Request>>,
+    pub(crate) fallback: Option<Arc<Request>>,
     /// The deadline of its operation: the request is not sent after it [R54].
-    pub(in crate::replication) deadline: Deadline,
-    pub(in crate::replication) answers: Answers,
+    pub(crate) deadline: Deadline,
+    pub(crate) answers: Answers,
 }
 
 impl PeerCall {
     /// Whether a request may be batched. One that makes the replica read its disk would hold the others up.
-    pub(in crate::replication) fn may_be_batched(request: &Request) -> bool {
+    pub(crate) fn may_be_batched(request: &Request) -> bool {
         match request {
             Request::Store(_) | Request::Settle(_) => true,
             Request::Lease(op) => !op.purpose.needs_expiry(),
@@ -128,7 +128,7 @@ type To = (NodeId, Generation, bool);
 
 /// All queues. One is dropped when it is empty and no task sends from it.
 #[derive(Default)]
-pub(in crate::replication) struct Batcher(Mutex<Roads>);
+pub(crate) struct Batcher(Mutex<Roads>);
 
 #[derive(Default)]
 struct Roads {
@@ -149,7 +149,7 @@ impl Roads {
 
 impl Batcher {
     /// Sends a request that [may be batched](PeerCall::may_be_batched) to a replica in the background, by itself or in a batch.
-    pub(in crate::replication) fn carry(
+    pub(crate) fn carry(
         self: &Arc<Self>,
         spawn: &dyn Spawn,
         (node, peer): (NodeId, Arc<dyn Peer>),
@@ -310,17 +310,17 @@ fn vote_of(node: NodeId, reply: Reply) -> Result<Answer, CallError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::hlc::Hlc;
-    use crate::base::ids::{Boot, UserId};
-    use crate::base::seams::SystemSpawn;
-    use crate::crdt::dot::Dot;
-    use crate::layout::view::ViewId;
-    use crate::message::envelope::{Envelope, Header};
-    use crate::protocol::op::{OpHeader, StoreVote, Voter};
-    use crate::replication::quorum::answers::answers;
+    use crate::quorum::answers::answers;
     use bytes::Bytes;
     use futures_util::future::BoxFuture;
     use std::time::Duration;
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::{Boot, UserId};
+    use tertulia_base::seams::SystemSpawn;
+    use tertulia_protocol::crdt::dot::Dot;
+    use tertulia_protocol::layout::view::ViewId;
+    use tertulia_protocol::message::envelope::{Envelope, Header};
+    use tertulia_protocol::op::{OpHeader, StoreVote, Voter};
 
     const PEER: NodeId = NodeId(2);
 

@@ -9,26 +9,28 @@ use super::batching::{Batcher, PeerCall};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
 use super::spares::{SpareRound, Spares};
-use crate::base::cluster_clock::ClusterClock;
-use crate::base::ids::{Generation, NodeId};
-use crate::base::rng::Rng;
-use crate::base::seams::long_work;
-use crate::layout::view::View;
-use crate::membership::Members;
-use crate::message::envelope::{Content, Envelope};
-use crate::metadata::Layouts;
-use crate::protocol::op::{Answer, OpHeader, QuorumOutcome, ReplicaRefusal, Reply, Request, Seal};
-use crate::protocol::quorum::{Tally, fewest_answers};
-use crate::protocol::record::Value;
-use crate::replication::replica::{Replica, StoreFailed};
-use crate::security::keys::{DataKey, Keys};
-use crate::security::sealing::open_message;
+use crate::replica::{Replica, StoreFailed};
 use futures_util::FutureExt as _;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
+use tertulia_base::cluster_clock::ClusterClock;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::rng::Rng;
+use tertulia_base::seams::long_work;
+use tertulia_metadata::Layouts;
+use tertulia_net::membership::Members;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::message::envelope::{Content, Envelope};
+use tertulia_protocol::op::{
+    Answer, OpHeader, QuorumOutcome, ReplicaRefusal, Reply, Request, Seal,
+};
+use tertulia_protocol::quorum::{Tally, fewest_answers};
+use tertulia_protocol::record::Value;
+use tertulia_security::keys::{DataKey, Keys};
+use tertulia_security::sealing::open_message;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -38,7 +40,7 @@ const VIEW_TIME: Duration = Duration::from_millis(100);
 const CENSUSES_MAX: usize = 10;
 
 /// The pause before a replica that lacks messages is asked again. Repair brings them meanwhile.
-pub(in crate::replication) const BEHIND_PAUSE: Duration = Duration::from_millis(300);
+pub(crate) const BEHIND_PAUSE: Duration = Duration::from_millis(300);
 
 /// A stream as an operation sees it: which one, under which record version, with which key and
 /// replicas.
@@ -76,17 +78,17 @@ impl StreamRef {
 }
 
 /// What the replicas of a stream are asked.
-pub(in crate::replication) struct QuorumRequest {
-    pub(in crate::replication) request: Arc<Request>,
+pub(crate) struct QuorumRequest {
+    pub(crate) request: Arc<Request>,
     /// The request with payloads, for a replica that lacks one [R27].
-    pub(in crate::replication) fallback: Option<Arc<Request>>,
+    pub(crate) fallback: Option<Arc<Request>>,
     /// The caller waits for every replica, so none is a spare.
-    pub(in crate::replication) needs_all: bool,
+    pub(crate) needs_all: bool,
 }
 
 impl QuorumRequest {
     /// A request without a fallback, for which a majority is enough.
-    pub(in crate::replication) fn of(request: Arc<Request>) -> Self {
+    pub(crate) fn of(request: Arc<Request>) -> Self {
         Self { request, fallback: None, needs_all: false }
     }
 }
@@ -111,7 +113,7 @@ pub struct CoordinatorParts {
 
 /// Runs quorums.
 pub struct Coordinator {
-    pub(in crate::replication) parts: CoordinatorParts,
+    pub(crate) parts: CoordinatorParts,
     /// Keys and views of the streams in use; rebuilt from the records at will.
     streams: RwLock<BTreeMap<Generation, (DataKey, View)>>,
     couriers: Arc<Batcher>,
@@ -133,12 +135,12 @@ impl Coordinator {
     }
 
     /// Entropy.
-    pub(in crate::replication) fn rng(&self) -> &dyn Rng {
+    pub(crate) fn rng(&self) -> &dyn Rng {
         &*self.parts.rng
     }
 
     /// The clocks; wall time is the cluster's.
-    pub(in crate::replication) fn clock(&self) -> &ClusterClock {
+    pub(crate) fn clock(&self) -> &ClusterClock {
         &self.parts.clock
     }
 
@@ -193,7 +195,7 @@ impl Coordinator {
     }
 
     /// The stream with its replicas under the layout in force. The deadline of the operation stays.
-    pub(in crate::replication) fn renewed<'a>(&self, stream: &'a StreamRef) -> Cow<'a, StreamRef> {
+    pub(crate) fn renewed<'a>(&self, stream: &'a StreamRef) -> Cow<'a, StreamRef> {
         if stream.view.id() == self.parts.layouts.now().id {
             return Cow::Borrowed(stream);
         }
@@ -207,7 +209,7 @@ impl Coordinator {
     /// as the change may not have reached this node yet. `None` when the stream is deleted. A caller that
     /// retries must pass in what this returned: an older view has a successor at once, and the loop would
     /// never pause.
-    pub(in crate::replication) async fn later_view(&self, stream: &StreamRef) -> Option<StreamRef> {
+    pub(crate) async fn later_view(&self, stream: &StreamRef) -> Option<StreamRef> {
         let later = self.parts.layouts.after(stream.view.id().version);
         let _ = tokio::time::timeout(VIEW_TIME.min(stream.deadline.left()), later).await;
         let view = self.stream_of(stream.generation)?.view;
@@ -226,7 +228,7 @@ impl Coordinator {
     ///
     /// If this node is a replica, it has voted or refused when this returns, unless it has to read its disk first.
     /// Its commit may not be durable yet.
-    pub(in crate::replication) async fn ask(
+    pub(crate) async fn ask(
         &self,
         stream: &StreamRef,
         QuorumRequest { request, fallback, needs_all }: QuorumRequest,
@@ -346,7 +348,7 @@ impl Coordinator {
     }
 
     /// This node's vote on a request.
-    pub(in crate::replication) fn own_vote(
+    pub(crate) fn own_vote(
         &self,
         request: Arc<Request>,
     ) -> impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static {
@@ -356,7 +358,7 @@ impl Coordinator {
 
     /// Asks the replicas of a stream until the outcome is certain, and counts those whose answer `take`
     /// accepts. Returns the count, and why one of them refused.
-    pub(in crate::replication) async fn poll(
+    pub(crate) async fn poll(
         &self,
         stream: &StreamRef,
         request: Request,
@@ -366,7 +368,7 @@ impl Coordinator {
     }
 
     /// Like [`Self::poll`], but waits until every replica has answered or failed.
-    pub(in crate::replication) async fn poll_all(
+    pub(crate) async fn poll_all(
         &self,
         stream: &StreamRef,
         request: Request,

@@ -2,12 +2,12 @@
 //!
 //! It is set with the [`StreamRef`] that the operation works with, and holds for every round and call. It
 //! travels to other nodes as a duration: each call has what is left. A node refuses a call that arrives later
-//! than that ([`crate::rpc`] says how it can tell), so that nothing is stored or leased for an operation that
+//! than that ([`tertulia_net::rpc`] says how it can tell), so that nothing is stored or leased for an operation that
 //! is long over.
 
 use super::coordinator::StreamRef;
-use crate::base::limits::OPERATION_TIME;
 use std::time::Duration;
+use tertulia_base::limits::OPERATION_TIME;
 use tokio::time::Instant;
 
 /// The part of an operation's time that is kept for its answer to reach the client.

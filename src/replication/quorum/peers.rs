@@ -1,15 +1,15 @@
 //! The replicas of other nodes, as the coordinator sees them.
 
-use crate::base::encode::encode;
-use crate::base::ids::NodeId;
-use crate::protocol::op::{Reply, Request};
-use crate::rpc::{CallRefusal as RpcRefusal, Callers, CallingNode, Class, RpcError};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
+use tertulia_base::encode::encode;
+use tertulia_base::ids::NodeId;
+use tertulia_net::rpc::{CallRefusal as RpcRefusal, Callers, CallingNode, Class, RpcError};
+use tertulia_protocol::op::{Reply, Request};
 
 /// The RPC kind of requests to replicas.
 pub const REPLICA_CALL: u16 = 1;

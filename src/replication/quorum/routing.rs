@@ -1,15 +1,15 @@
 //! Which node runs an operation: any replica can store, the dispatcher hands messages out.
 
 use super::coordinator::{Coordinator, StreamRef};
-use crate::base::ids::NodeId;
-use crate::membership::{Ailments, full_disks};
-use crate::metadata::Layouts;
-use crate::protocol::quorum::reached;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_metadata::Layouts;
+use tertulia_net::membership::{Ailments, full_disks};
+use tertulia_protocol::quorum::reached;
 
 /// Which node runs an operation.
-pub(in crate::replication) enum Route {
+pub(crate) enum Route {
     /// This node.
     Here,
     /// One of these, the first that can be reached.
@@ -33,7 +33,7 @@ impl Coordinator {
 
     /// The route of an operation that any replica can run. If this node's disk is full, another one is
     /// preferred: this one lacks new messages and can store none.
-    pub(in crate::replication) fn to_replica(&self, stream: &StreamRef) -> Route {
+    pub(crate) fn to_replica(&self, stream: &StreamRef) -> Route {
         let replica = &self.parts.replica;
         let is_here = self.is_replica(stream) && !replica.store().is_full();
         if stream.deadline.is_handed_on() || is_here {
@@ -49,7 +49,7 @@ impl Coordinator {
 
     /// The route of an operation that the dispatcher should run: the first replica in preference order that
     /// is up. It stays the dispatcher as long as it lives.
-    pub(in crate::replication) fn to_dispatcher(&self, stream: &StreamRef) -> Route {
+    pub(crate) fn to_dispatcher(&self, stream: &StreamRef) -> Route {
         if stream.deadline.is_handed_on() {
             return Route::Here;
         }
@@ -87,7 +87,7 @@ impl Coordinator {
 
     /// Whether enough replicas of a stream have room for a majority to store a message. If not, the few with
     /// room would keep copies of a message that is refused.
-    pub(in crate::replication) fn has_room_for(&self, stream: &StreamRef) -> bool {
+    pub(crate) fn has_room_for(&self, stream: &StreamRef) -> bool {
         let full = self.full_disks();
         let rest = || stream.view.replicas().into_iter().filter(|node| !full.contains(node));
         full.is_empty() || reached(&stream.view, &rest().collect())
@@ -95,7 +95,7 @@ impl Coordinator {
 
     /// Loads this node's copy of a stream, if there is one. If that shows damage, the route chosen next
     /// avoids this node.
-    pub(in crate::replication) async fn touch(&self, stream: &StreamRef) {
+    pub(crate) async fn touch(&self, stream: &StreamRef) {
         if self.is_replica(stream) {
             // An error comes up again in the operation that needs the copy.
             let _ = self.parts.replica.cell(stream.generation).await;

@@ -8,11 +8,11 @@
 //! shows whether they still are the slowest.
 
 use super::batching::PeerCall;
-use crate::base::ids::NodeId;
-use crate::protocol::op::Request;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::op::Request;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 

@@ -8,11 +8,11 @@
 
 use super::Repairer;
 use super::{RepairAnswer, RepairRequest};
-use crate::base::ids::NodeId;
-use crate::base::limits::{COMPARE_STREAMS_MAX, SLOT_STREAMS_MAX};
-use crate::protocol::op::ReplicaRefusal;
-use crate::replication::replica::Replica;
-use crate::replication::replica::slot_digests::Placed;
+use crate::replica::Replica;
+use crate::replica::slot_digests::Placed;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::{COMPARE_STREAMS_MAX, SLOT_STREAMS_MAX};
+use tertulia_protocol::op::ReplicaRefusal;
 
 impl Replica {
     /// Whether so many streams are still to be compared with a peer that slots tell nothing new.
@@ -20,7 +20,7 @@ impl Replica {
         self.unrepaired().len_for(peer) > COMPARE_STREAMS_MAX
     }
 
-    pub(in crate::replication) fn slots_apart(
+    pub(crate) fn slots_apart(
         &self,
         asker: NodeId,
         asked: &[(Placed, u64)],
@@ -36,7 +36,7 @@ impl Replica {
 impl Repairer {
     /// Compares the slots that a peer replicates too, and notes the streams that seem to differ. Answers
     /// whether it came to the end.
-    pub(in crate::replication) async fn compare_slots(&self, peer: NodeId) -> bool {
+    pub(crate) async fn compare_slots(&self, peer: NodeId) -> bool {
         let replica = &self.replica;
         if replica.is_comparing_many(peer) {
             return false;

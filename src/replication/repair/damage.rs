@@ -3,15 +3,15 @@
 
 use super::Repairer;
 use super::{RepairAnswer, RepairRequest};
-use crate::base::ids::NodeId;
-use crate::base::limits::OPERATION_TIME;
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::{Dot, KeyedId};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::store::WriteClass;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::OPERATION_TIME;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_store::WriteClass;
 
 /// Names asked about in one call.
 const IDS_MAX: usize = 1_000;
@@ -19,7 +19,7 @@ const IDS_MAX: usize = 1_000;
 impl Repairer {
     /// Finds out what was lost with damaged rows of the streams in memory, as far as the other replicas
     /// answer.
-    pub(in crate::replication) async fn resolve_doubts(&self) {
+    pub(crate) async fn resolve_doubts(&self) {
         for cell in self.replica.in_need_of_upkeep() {
             let lasting = cell.lasting_holes();
             if !lasting.is_empty()

@@ -6,16 +6,16 @@
 //! keyed messages, which are forgotten, nor of a topic, which gives its messages to later readers too.
 
 use super::Repairer;
-use crate::base::ids::Generation;
-use crate::base::limits::SHED_ROWS;
-use crate::base::rules::{Rule, rule_on};
-use crate::base::seams::blocking;
-use crate::metadata::layouts::InForce;
-use crate::protocol::stream::StreamKind;
-use crate::replication::replica::damaged;
-use crate::replication::replica::scan::{self, Walked};
-use crate::store::{RowOp, WriteClass};
+use crate::replica::damaged;
+use crate::replica::scan::{self, Walked};
 use std::time::Duration;
+use tertulia_base::ids::Generation;
+use tertulia_base::limits::SHED_ROWS;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::seams::blocking;
+use tertulia_metadata::layouts::InForce;
+use tertulia_protocol::stream::StreamKind;
+use tertulia_store::{RowOp, WriteClass};
 
 /// Bytes that the deletion of a row counts for: about the key of a message.
 const KEY_BYTES: usize = 64;
@@ -95,10 +95,7 @@ impl Repairer {
     ///
     /// # Errors
     /// The obstacle, as a text for operators.
-    pub(in crate::replication) async fn clear(
-        &self,
-        stream: Generation,
-    ) -> Result<(), &'static str> {
+    pub(crate) async fn clear(&self, stream: Generation) -> Result<(), &'static str> {
         let replica = &self.replica;
         replica.loaded.keep_drawn(stream);
         self.remove_rows(stream, true).await?;

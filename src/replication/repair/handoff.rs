@@ -2,20 +2,20 @@
 
 use super::Repairer;
 use super::{ATTEMPTS_MAX, PeerCopy, RepairAnswer, RepairError, RepairRequest};
-use crate::base::ids::{Generation, NodeId, SubscriptionId};
-use crate::layout::view::View;
-use crate::protocol::op::ReplicaRefusal;
-use crate::protocol::quorum::covers;
-use crate::protocol::stream::{Idle, Stream};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::Replica;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::store::WriteClass;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::Replica;
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::quorum::covers;
+use tertulia_protocol::stream::{Idle, Stream};
+use tertulia_store::WriteClass;
 
 /// Streams that are read from the disk at once for one answer.
 const LOADED_AT_ONCE: usize = 32;
@@ -23,7 +23,7 @@ const LOADED_AT_ONCE: usize = 32;
 impl Replica {
     /// Answers what this replica knows of those streams in which nothing is open. All of it is durable
     /// here.
-    pub(in crate::replication) async fn tell_idle(
+    pub(crate) async fn tell_idle(
         &self,
         streams: Vec<Generation>,
     ) -> Result<RepairAnswer, ReplicaRefusal> {

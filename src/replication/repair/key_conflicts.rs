@@ -2,19 +2,19 @@
 
 use super::Repairer;
 use super::{RepairAnswer, RepairError, RepairRequest};
-use crate::base::ids::{Generation, NodeId};
-use crate::crdt::dot::KeyedId;
-use crate::layout::view::View;
-use crate::protocol::stream::{ContentByReplica, KeyedFact, decided_content, majority_content};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::store::WriteClass;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_protocol::crdt::dot::KeyedId;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::stream::{ContentByReplica, KeyedFact, decided_content, majority_content};
+use tertulia_store::WriteClass;
 
 /// Rows that giving up one content changes at most.
 const ROWS: usize = 8;
@@ -53,7 +53,7 @@ impl Repairer {
 
     /// Those of some keyed messages whose content here is the one that a majority has. When two contents
     /// raced for a name, links copy only that one [F1].
-    pub(in crate::replication) async fn standing_contents(
+    pub(crate) async fn standing_contents(
         &self,
         stream: &StreamRef,
         cell: &StreamCell,
@@ -80,7 +80,7 @@ impl Repairer {
 
     /// Where a peer has another content under a key, asks the replicas which one stands, and gives up the
     /// one here if it lost.
-    pub(in crate::replication) async fn settle_contents(
+    pub(crate) async fn settle_contents(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
@@ -127,7 +127,7 @@ impl Repairer {
         }
         metrics::counter!("tertulia_contents_given_up_total").increment(lost.len() as u64);
         let size = (WriteClass::Reserve, lost.len() * ROWS * ROW_BYTES);
-        let give_up = |state: &mut crate::protocol::stream::Stream, now_ms| {
+        let give_up = |state: &mut tertulia_protocol::stream::Stream, now_ms| {
             let one = |(id, contents)| state.give_up_content(id, contents, now_ms);
             ((), lost.into_iter().flat_map(one).collect())
         };

@@ -2,15 +2,15 @@
 
 use super::Repairer;
 use super::{RepairAnswer, RepairError, RepairRequest};
-use crate::base::ids::{NodeId, SubscriptionId};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::KeyedId;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::rows::ROW_BYTES;
-use crate::replication::replica::stream_cell::StreamCell;
-use crate::store::WriteClass;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::rows::ROW_BYTES;
+use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
+use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::KeyedId;
+use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
 /// Messages that are pulled from one peer, and meanwhile from no other.
@@ -66,7 +66,7 @@ impl Repairer {
     ///
     /// # Errors
     /// [`RepairError`]; what was taken in before it stays.
-    pub(in crate::replication) async fn catch_up_calmly(
+    pub(crate) async fn catch_up_calmly(
         &self,
         stream: &StreamRef,
         peer: NodeId,
@@ -139,7 +139,7 @@ impl Repairer {
 }
 
 /// Keeps a refusal of this node in `refused`, so that the rest is done first.
-pub(in crate::replication) fn put_off(
+pub(crate) fn put_off(
     done: Result<(), RepairError>,
     refused: &mut Option<RepairError>,
 ) -> Result<(), RepairError> {

@@ -1,21 +1,21 @@
 //! Damaged streams are copied anew from the other replicas.
 
 use super::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
-use crate::base::clock::Clock;
-use crate::base::ids::{Generation, NodeId};
-use crate::base::limits::{COMPARE_PERIOD, OPERATION_TIME};
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::replication::replica::damaged::{Stage, mark};
-use crate::replication::replica::settings;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::damaged::{Stage, mark};
+use crate::replica::settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tertulia_base::clock::Clock;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::{COMPARE_PERIOD, OPERATION_TIME};
 
 /// After this time all operations that had begun before are over, even if a clock runs a little fast.
 const OPERATIONS_OVER: Duration = Duration::from_secs(OPERATION_TIME.as_secs() + 1);
 
 impl Repairer {
     /// Worker: copies damaged streams anew. Runs for ever.
-    pub(in crate::replication) async fn run_renewals(&self) {
+    pub(crate) async fn run_renewals(&self) {
         loop {
             tokio::time::sleep(COMPARE_PERIOD).await;
             self.renew_damaged().await;

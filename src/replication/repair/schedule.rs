@@ -4,17 +4,17 @@
 use super::Repairer;
 use super::pull::PeerCopy;
 use super::{RepairAnswer, RepairRequest};
-use crate::base::ids::NodeId;
-use crate::base::limits::{COMPARE_PERIOD, COMPARE_SLOTS_PERIOD, COMPARE_STREAMS_MAX};
-use crate::protocol::op::ReplicaRefusal;
-use crate::protocol::quorum::covers;
-use crate::replication::quorum::coordinator::StreamRef;
-use crate::telemetry::roster::{Roster, Worker};
+use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::{COMPARE_PERIOD, COMPARE_SLOTS_PERIOD, COMPARE_STREAMS_MAX};
+use tertulia_base::roster::{Roster, Worker};
+use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::quorum::covers;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 impl Repairer {
     /// Compares with all other nodes that the layout names, as it changes. Runs for ever.
-    pub(in crate::replication) async fn run_all_comparisons(&self, roster: &Roster) {
+    pub(crate) async fn run_all_comparisons(&self, roster: &Roster) {
         let (layouts, replica) = (self.coordinator.layouts(), &self.replica);
         let (mut comparing, mut met) = (FuturesUnordered::new(), BTreeSet::new());
         // Which comparisons were due is forgotten at a restart, so all streams are compared. Streams that
@@ -81,7 +81,7 @@ impl Repairer {
     }
 
     /// Sleeps for a second, more or less.
-    pub(in crate::replication) async fn rest(&self) {
+    pub(crate) async fn rest(&self) {
         let jitter = Duration::from_millis(self.coordinator.rng().below(200));
         tokio::time::sleep(COMPARE_PERIOD - Duration::from_millis(100) + jitter).await;
     }
@@ -159,7 +159,7 @@ impl Repairer {
     /// node's own [R13]; but if all peers have answered, there is nothing more to find.
     ///
     /// Returns whether it succeeded.
-    pub(in crate::replication) async fn confirm(&self, stream: &StreamRef, began: Instant) -> bool {
+    pub(crate) async fn confirm(&self, stream: &StreamRef, began: Instant) -> bool {
         if stream.view.replicas() == [self.replica.node()] {
             return true;
         }
@@ -176,7 +176,7 @@ impl Repairer {
     }
 
     /// Asks every replica of a stream, this node included. `None` unless all of them answer.
-    pub(in crate::replication) async fn ask_every(
+    pub(crate) async fn ask_every(
         &self,
         stream: &StreamRef,
         request: RepairRequest,
@@ -197,7 +197,7 @@ impl Repairer {
     /// Asks the other replicas until those that answered are a read quorum, with this node if it
     /// `counts_itself`: no majority is without one of them. One round serves all callers that waited when it
     /// began; `last` has that time.
-    pub(in crate::replication) async fn ask_covering<F: Future<Output = bool> + Send>(
+    pub(crate) async fn ask_covering<F: Future<Output = bool> + Send>(
         &self,
         stream: &StreamRef,
         last: &Mutex<Option<Instant>>,

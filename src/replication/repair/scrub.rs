@@ -2,10 +2,10 @@
 
 use super::Repairer;
 use super::{RepairAnswer, RepairError, RepairRequest};
-use crate::base::ids::{Generation, NodeId, SubscriptionId};
-use crate::base::seams::blocking;
-use crate::protocol::op::ReplicaRefusal;
-use crate::replication::replica::scan;
+use crate::replica::scan;
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
+use tertulia_base::seams::blocking;
+use tertulia_protocol::op::ReplicaRefusal;
 
 /// Messages read in one go.
 const STRIDE: usize = 256;

@@ -1,17 +1,17 @@
 //! What replicas ask each other about their streams, to agree on them.
 
-use crate::base::ids::{Generation, NodeId, SubscriptionId};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::{Dot, KeyedId, Origin};
-use crate::protocol::lease::Attempt;
-use crate::protocol::stream::{
+use crate::quorum::peers::{CallError, Peer, REPAIR_CALL};
+use crate::replica::slot_digests::{Digests, Placed};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId, Origin};
+use tertulia_protocol::lease::Attempt;
+use tertulia_protocol::stream::{
     CopyPath, Idle, Journey, KeyedFact, Leases, Lives, Place, Repaired, SetMark, SubscriptionSet,
     Summary,
 };
-use crate::replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
-use crate::replication::replica::slot_digests::{Digests, Placed};
-use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 /// What a replica asks another about their streams. Sent as postcard: only appended to.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -5,17 +5,17 @@
 //! refers to its cell, so no receiver waits there and no operation uses it.
 
 use super::stream_cell::StreamCell;
-use crate::base::ids::Generation;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::ids::Generation;
 use tokio::sync::OnceCell;
 
 /// Streams considered for eviction when there is one too many.
 const LOOKS: usize = 8;
 
 /// Holds a stream once it is loaded.
-pub(in crate::replication) type CacheSlot = Arc<OnceCell<Arc<StreamCell>>>;
+pub(crate) type CacheSlot = Arc<OnceCell<Arc<StreamCell>>>;
 
 struct CachedStream {
     slot: CacheSlot,
@@ -34,19 +34,19 @@ struct CachedStreams {
 }
 
 /// The streams in memory: at most `max`, unless more are in use.
-pub(in crate::replication) struct LoadedStreams {
+pub(crate) struct LoadedStreams {
     entries: Mutex<CachedStreams>,
     max: usize,
 }
 
 impl LoadedStreams {
-    pub(in crate::replication) fn new(max: usize) -> Self {
+    pub(crate) fn new(max: usize) -> Self {
         Self { entries: Mutex::default(), max }
     }
 
     /// The slot of a stream; if there is none, it is made when `may_be` allows it. A stream is not evicted
     /// while its slot or its cell is held.
-    pub(in crate::replication) fn slot(
+    pub(crate) fn slot(
         &self,
         generation: Generation,
         may_be: impl FnOnce() -> bool,
@@ -71,38 +71,38 @@ impl LoadedStreams {
 
     /// The greatest number that this node has drawn since its start for a stream that it had in memory
     /// before.
-    pub(in crate::replication) fn drawn(&self, generation: Generation) -> u64 {
+    pub(crate) fn drawn(&self, generation: Generation) -> u64 {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.drawn.get(&generation).copied().unwrap_or(0)
     }
 
     /// Remembers the numbers drawn for a stream whose rows are about to be removed. If one were drawn
     /// again, other replicas would take the new message for the old one [R10].
-    pub(in crate::replication) fn keep_drawn(&self, generation: Generation) {
+    pub(crate) fn keep_drawn(&self, generation: Generation) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let cell = entries.of.get(&generation).and_then(|entry| entry.slot.get().cloned());
         cell.into_iter().for_each(|cell| entries.note_drawn(&cell));
     }
 
     /// The stream, if it is loaded.
-    pub(in crate::replication) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
+    pub(crate) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.of.get(&generation)?.slot.get().cloned()
     }
 
     /// Whether another stream can be loaded without evicting one.
-    pub(in crate::replication) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).of.len() < self.max
     }
 
     /// All that are loaded.
-    pub(in crate::replication) fn all(&self) -> Vec<Arc<StreamCell>> {
+    pub(crate) fn all(&self) -> Vec<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.of.values().filter_map(|entry| entry.slot.get().cloned()).collect()
     }
 
     /// Forgets a stream whose data was dropped.
-    pub(in crate::replication) fn forget(&self, generation: Generation) {
+    pub(crate) fn forget(&self, generation: Generation) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.of.remove(&generation);
         entries.drawn.remove(&generation);

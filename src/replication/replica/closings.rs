@@ -1,15 +1,15 @@
 //! When a stream's context was last made smaller: gaps closed, and ended boots of nodes forgotten [F16].
 
-use crate::base::ids::LinkId;
-use crate::base::limits::{CLOSE_COPIES, CLOSE_PERIOD, LIVES_PERIOD};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use tertulia_base::ids::LinkId;
+use tertulia_base::limits::{CLOSE_COPIES, CLOSE_PERIOD, LIVES_PERIOD};
 use tokio::time::Instant;
 
 /// When the context was last made smaller, for the stream itself and for copies along each of its links.
 #[derive(Debug, Default)]
-pub(in crate::replication) struct Closings {
+pub(crate) struct Closings {
     links: Mutex<BTreeMap<LinkId, Copied>>,
     lives: Mutex<Option<Instant>>,
 }
@@ -34,7 +34,7 @@ fn is_due(last: &mut Option<Instant>, period: Duration) -> bool {
 impl Closings {
     /// Counts copies. Answers whether to close the gaps that they left, and whether to forget ended boots
     /// too.
-    pub(in crate::replication) fn note(&self, link: LinkId, copies: usize) -> (bool, bool) {
+    pub(crate) fn note(&self, link: LinkId, copies: usize) -> (bool, bool) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let copied = links.entry(link).or_default();
         copied.count += copies;
@@ -46,7 +46,7 @@ impl Closings {
     }
 
     /// Whether it is time again to forget ended boots of nodes in the stream itself.
-    pub(in crate::replication) fn may_end_lives(&self) -> bool {
+    pub(crate) fn may_end_lives(&self) -> bool {
         is_due(&mut self.lives.lock().unwrap_or_else(PoisonError::into_inner), LIVES_PERIOD)
     }
 }

@@ -6,14 +6,14 @@
 //! operator has to decide.
 
 use super::Replica;
-use crate::base::ids::Generation;
-use crate::base::rules::{Rule, rule_on};
-use crate::membership::Ailments;
-use crate::store::{ReadError, RowOp, Store, Table, WriteClass};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_base::ids::Generation;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_net::membership::Ailments;
+use tertulia_store::{ReadError, RowOp, Store, Table, WriteClass};
 
 /// Prefix of the keys in [`Table::Node`] that name streams which are being copied anew. The stream's
 /// generation follows.
@@ -27,7 +27,7 @@ const STREAMS_MAX: usize = 1 << 20;
 
 /// How far a damaged stream has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::replication) enum Stage {
+pub(crate) enum Stage {
     /// Its rows are as they were found.
     Unreadable,
     /// Its rows are removed, since that time (boottime, ms).
@@ -50,7 +50,7 @@ fn key_of(stream: Generation) -> Vec<u8> {
 
 /// The write that marks a stream's rows as incomplete. A stream that is loaded from half of its rows may
 /// look as if everything were settled.
-pub(in crate::replication) fn mark(stream: Generation) -> RowOp {
+pub(crate) fn mark(stream: Generation) -> RowOp {
     RowOp::Put { table: Table::Node, key: key_of(stream), tag: FORMAT, bytes: Vec::new() }
 }
 
@@ -122,24 +122,24 @@ impl Damaged {
     }
 
     /// Whether the rows of a stream are known to be unreadable.
-    pub(in crate::replication) fn is_unreadable(&self, stream: Generation) -> bool {
+    pub(crate) fn is_unreadable(&self, stream: Generation) -> bool {
         let is = |streams: &mut BTreeMap<_, _>| streams.get(&stream) == Some(&Stage::Unreadable);
         !self.is_empty() && self.change(is)
     }
 
     /// Notes a damaged stream; `false` when it was already noted as unreadable.
-    pub(in crate::replication) fn note(&self, stream: Generation) -> bool {
+    pub(crate) fn note(&self, stream: Generation) -> bool {
         self.change(|streams| streams.insert(stream, Stage::Unreadable)) != Some(Stage::Unreadable)
     }
 
-    pub(in crate::replication) fn put(&self, stream: Generation, stage: Option<Stage>) {
+    pub(crate) fn put(&self, stream: Generation, stage: Option<Stage>) {
         self.change(|streams| match stage {
             Some(stage) => drop(streams.insert(stream, stage)),
             None => drop(streams.remove(&stream)),
         });
     }
 
-    pub(in crate::replication) fn all(&self) -> Vec<(Generation, Stage)> {
+    pub(crate) fn all(&self) -> Vec<(Generation, Stage)> {
         self.change(|streams| streams.iter().map(|(stream, stage)| (*stream, *stage)).collect())
     }
 }
@@ -158,20 +158,17 @@ impl Replica {
     }
 
     /// Whether the removal of a stream's rows has begun here, and was not brought to its end.
-    pub(in crate::replication) fn is_half_removed(&self, stream: Generation) -> bool {
+    pub(crate) fn is_half_removed(&self, stream: Generation) -> bool {
         // A mark that cannot be read counts as there.
         !matches!(self.store().get(Table::Node, &key_of(stream)), Ok(None))
     }
 
     /// Removes the mark of a stream whose removal has come to its end.
-    pub(in crate::replication) async fn is_removed(
-        &self,
-        stream: Generation,
-    ) -> Result<(), &'static str> {
+    pub(crate) async fn is_removed(&self, stream: Generation) -> Result<(), &'static str> {
         self.write(RowOp::Delete { table: Table::Node, key: key_of(stream) }).await
     }
 
-    pub(in crate::replication) async fn write(&self, op: RowOp) -> Result<(), &'static str> {
+    pub(crate) async fn write(&self, op: RowOp) -> Result<(), &'static str> {
         let admission = self.store().admit(WriteClass::Reserve, op.bytes());
         let admission = admission.map_err(|_| "too many writes are waiting")?;
         let written = self.store().submit(admission, vec![op]).await;

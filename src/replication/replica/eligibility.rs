@@ -6,27 +6,24 @@
 use super::Replica;
 use super::settings;
 use super::stream_cell::StreamCell;
-use crate::base::ids::{Generation, NodeId};
-use crate::base::rules::{Rule, rule_on};
-use crate::crdt::dot::Dot;
-use crate::layout::view::View;
-use crate::message::envelope::Envelope;
-use crate::metadata::layouts::InForce;
-use crate::protocol::op::{OpHeader, ReplicaRefusal, StoreOp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_metadata::layouts::InForce;
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::op::{OpHeader, ReplicaRefusal, StoreOp};
 
 impl Replica {
     /// Refuses if this node has no vote at all: a gateway decides nothing about streams.
-    pub(in crate::replication) fn check_member(&self) -> Result<(), ReplicaRefusal> {
+    pub(crate) fn check_member(&self) -> Result<(), ReplicaRefusal> {
         if self.parts.layouts.votes() { Ok(()) } else { Err(ReplicaRefusal::NotMember) }
     }
 
     /// Refuses if this node is no replica of the stream: it has neither votes nor evidence to give.
-    pub(in crate::replication) fn check_replica(
-        &self,
-        stream: Generation,
-    ) -> Result<(), ReplicaRefusal> {
+    pub(crate) fn check_replica(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
         self.check_member()?;
         let (layout, me) = (self.parts.layouts.now(), self.parts.node);
         let is_replica = match self.view_in(&layout, stream) {
@@ -41,25 +38,19 @@ impl Replica {
     }
 
     /// Refuses if this node is no replica of the stream, or its copy is damaged [R8].
-    pub(in crate::replication) fn check_sound(
-        &self,
-        stream: Generation,
-    ) -> Result<(), ReplicaRefusal> {
+    pub(crate) fn check_sound(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
         self.check_replica(stream)?;
         if self.is_sound(stream) { Ok(()) } else { Err(ReplicaRefusal::Damaged) }
     }
 
-    pub(in crate::replication) fn check_view(
-        &self,
-        header: &OpHeader,
-    ) -> Result<(), ReplicaRefusal> {
+    pub(crate) fn check_view(&self, header: &OpHeader) -> Result<(), ReplicaRefusal> {
         self.check_sound(header.stream)?;
         let votes_in = self.parts.layouts.now().votes_in;
         if header.view == votes_in { Ok(()) } else { Err(ReplicaRefusal::ViewChanged) }
     }
 
     /// The stream of an operation, for one of its replicas.
-    pub(in crate::replication) async fn cell_of(
+    pub(crate) async fn cell_of(
         &self,
         header: &OpHeader,
     ) -> Result<Arc<StreamCell>, ReplicaRefusal> {
@@ -69,7 +60,7 @@ impl Replica {
 
     /// Refuses messages whose numbers were not drawn by a replica [R17]. Messages that come by repair or
     /// with a lease were checked when they were first stored.
-    pub(in crate::replication) fn check_minters(&self, op: &StoreOp) -> Result<(), ReplicaRefusal> {
+    pub(crate) fn check_minters(&self, op: &StoreOp) -> Result<(), ReplicaRefusal> {
         let minter = |envelope: &Arc<Envelope>| match envelope.header.dot {
             Dot::Minted { node, .. } => Some(node),
             Dot::Keyed(_) | Dot::Derived { .. } => None,

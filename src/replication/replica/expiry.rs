@@ -2,16 +2,16 @@
 
 use super::stream_cell::StreamCell;
 use super::{Replica, scan, settings};
-use crate::base::ids::SubscriptionId;
-use crate::base::seams::blocking;
-use crate::crdt::dot::Dot;
-use crate::message::envelope::Kept;
-use crate::protocol::op::{LeaseOp, ReplicaRefusal};
-use crate::protocol::stream::{Place, Stream};
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::seams::blocking;
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::message::envelope::Kept;
+use tertulia_protocol::op::{LeaseOp, ReplicaRefusal};
+use tertulia_protocol::stream::{Place, Stream};
 
 impl Replica {
     /// Whether a message is kept whatever its age, as its retention began anew with its death or redrive [R35].
-    pub(in crate::replication) fn is_spared(
+    pub(crate) fn is_spared(
         &self,
         state: &Stream,
         (reader, retention_ms): (SubscriptionId, u64),
@@ -24,7 +24,7 @@ impl Replica {
     }
 
     /// Whether a message has expired for a reader with that retention, in ms.
-    pub(in crate::replication) fn has_expired(
+    pub(crate) fn has_expired(
         &self,
         cell: &StreamCell,
         (reader, retention_ms): (SubscriptionId, u64),

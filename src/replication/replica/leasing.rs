@@ -3,12 +3,12 @@
 use super::rows::ROW_BYTES;
 use super::stream_cell::StreamCell;
 use super::{Replica, StoreFailed};
-use crate::base::ids::SubscriptionId;
-use crate::message::envelope::Envelope;
-use crate::protocol::op::{Answer, LeaseOp, LeaseVote, ReplicaRefusal, Reply};
-use crate::protocol::stream::Stream;
-use crate::store::{Flush, Ticket, WriteClass};
 use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::op::{Answer, LeaseOp, LeaseVote, ReplicaRefusal, Reply};
+use tertulia_protocol::stream::Stream;
+use tertulia_store::{Flush, Ticket, WriteClass};
 
 impl Replica {
     pub(super) async fn lease_op(
@@ -35,11 +35,7 @@ impl Replica {
     }
 
     /// A counter above every one that was granted, also by replicas that were given up [R24].
-    pub(in crate::replication) fn next_counter(
-        &self,
-        stream: &Stream,
-        reader: SubscriptionId,
-    ) -> u64 {
+    pub(crate) fn next_counter(&self, stream: &Stream, reader: SubscriptionId) -> u64 {
         stream.next_counter(reader).max(self.parts.layouts.now().seats.first_counter())
     }
 

@@ -4,11 +4,11 @@ use super::Replica;
 use super::scan::LoadError;
 use super::stream_cell::StreamCell;
 use super::{scan, settings};
-use crate::base::ids::Generation;
-use crate::base::seams::blocking;
-use crate::protocol::op::ReplicaRefusal;
-use crate::protocol::stream::Stream;
 use std::sync::Arc;
+use tertulia_base::ids::Generation;
+use tertulia_base::seams::blocking;
+use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::stream::Stream;
 
 impl Replica {
     /// The stream in memory, loaded on first touch.
@@ -29,7 +29,7 @@ impl Replica {
     }
 
     /// The stream if it is in memory or is being loaded; `None` otherwise, and then it is not loaded.
-    pub(in crate::replication) async fn cell_if_loaded(
+    pub(crate) async fn cell_if_loaded(
         &self,
         generation: Generation,
     ) -> Result<Option<Arc<StreamCell>>, ReplicaRefusal> {
@@ -38,7 +38,7 @@ impl Replica {
     }
 
     /// The stream as it is on the disk, and the service clock's time of that.
-    pub(in crate::replication) async fn read(
+    pub(crate) async fn read(
         &self,
         generation: Generation,
     ) -> Result<(Stream, u64), ReplicaRefusal> {
@@ -96,10 +96,7 @@ impl Replica {
     }
 
     /// Replaces the state of a stream in memory by what is on the disk, also for those that hold its cell.
-    pub(in crate::replication) async fn reload(
-        &self,
-        generation: Generation,
-    ) -> Result<(), ReplicaRefusal> {
+    pub(crate) async fn reload(&self, generation: Generation) -> Result<(), ReplicaRefusal> {
         let Some(cell) = self.cell_if_loaded(generation).await? else { return Ok(()) };
         let (stream, _) = self.read(generation).await?;
         cell.decide(|state| *state = stream);

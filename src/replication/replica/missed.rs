@@ -1,9 +1,9 @@
 //! Messages that peers have and this replica lacks: most are on their way, and not worth a second copy.
 
-use crate::base::ids::NodeId;
-use crate::crdt::context::DotSet;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::crdt::context::DotSet;
 use tokio::time::Instant;
 
 /// A message that is missing for less than this is most likely on its way from its coordinator.
@@ -11,22 +11,17 @@ const ON_ITS_WAY_TIME: Duration = Duration::from_secs(1);
 
 /// Messages that peers had and this replica lacked.
 #[derive(Debug, Default)]
-pub(in crate::replication) struct Missed {
+pub(crate) struct Missed {
     /// By peer, with the time of the comparison.
     seen: BTreeMap<NodeId, (Instant, DotSet)>,
     /// Messages that are being pulled, each from one peer.
-    pub(in crate::replication) pulled: DotSet,
+    pub(crate) pulled: DotSet,
 }
 
 impl Missed {
     /// The messages that this replica lacked at an earlier comparison with a peer and still lacks. Under
     /// load some are always on their way to both.
-    pub(in crate::replication) fn again(
-        &mut self,
-        peer: NodeId,
-        missing: DotSet,
-        now: Instant,
-    ) -> DotSet {
+    pub(crate) fn again(&mut self, peer: NodeId, missing: DotSet, now: Instant) -> DotSet {
         let again = match self.seen.get(&peer) {
             Some((seen, _)) if now.duration_since(*seen) < ON_ITS_WAY_TIME => return DotSet::new(),
             Some((_, before)) => before.intersection(&missing),
@@ -44,8 +39,8 @@ impl Missed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::ids::Boot;
-    use crate::crdt::dot::Dot;
+    use tertulia_base::ids::Boot;
+    use tertulia_protocol::crdt::dot::Dot;
 
     fn dots(seqs: &[u64]) -> DotSet {
         seqs.iter().map(|seq| Dot::Minted { node: NodeId(1), boot: Boot(1), seq: *seq }).collect()

@@ -1,10 +1,10 @@
 //! Which readers of a topic want a message.
 
-use crate::base::ids::SubscriptionId;
-use crate::message::envelope::Content;
-use crate::protocol::filter::{KnownKeys, Matcher};
-use crate::protocol::stream::SubscriptionSet;
 use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_protocol::filter::{KnownKeys, Matcher};
+use tertulia_protocol::message::envelope::Content;
+use tertulia_protocol::stream::SubscriptionSet;
 
 /// Filters up to which all messages of a publish are matched without letting other tasks run.
 const FILTERS_AT_ONCE_MAX: usize = 100;

@@ -1,15 +1,15 @@
 //! Keys and rows of streams in the store. Keys are made so that their byte order is the dispatch
 //! order: a head-of-queue read never walks over what is gone.
 
-use crate::base::encode::encode;
-use crate::base::hlc::Hlc;
-use crate::base::ids::{Boot, Generation, LinkId, NodeId, RequesterId, SubscriptionId};
-use crate::crdt::dot::{Dot, KeyedId};
-use crate::protocol::op::Change;
-use crate::protocol::stream::{Place, Sizes, Stream};
-use crate::store::{RowOp, Table};
 use serde::Serialize;
 use std::collections::BTreeSet;
+use tertulia_base::encode::encode;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{Boot, Generation, LinkId, NodeId, RequesterId, SubscriptionId};
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::op::Change;
+use tertulia_protocol::stream::{Place, Sizes, Stream};
+use tertulia_store::{RowOp, Table};
 
 /// Format tag of today's rows.
 pub const TAG: u8 = 1;

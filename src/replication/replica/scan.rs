@@ -4,19 +4,19 @@ use super::rows::{
     is_short_lived, marked_dot, message_key, open_key, open_of, place_of, reader_of, reason_key,
     reason_of, set_key, sized_name, whole, whole_of_reader,
 };
-use crate::base::ids::{Generation, RequesterId, SubscriptionId};
-use crate::base::limits;
-use crate::crdt::dot::{Dot, KeyedId};
-use crate::message::envelope::Kept;
-use crate::protocol::lease::{Attempt, GrantRow};
-use crate::protocol::stream::{
-    Identity, Loaded, Mark, Place, ReaderMeta, Sizes, StreamKind, StreamMeta,
-};
-use crate::store::{ReadError, Row, RowOp, Store, StoreClosed, Table};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::ops::Bound;
 use std::time::Duration;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_base::limits;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::lease::{Attempt, GrantRow};
+use tertulia_protocol::message::envelope::Kept;
+use tertulia_protocol::stream::{
+    Identity, Loaded, Mark, Place, ReaderMeta, Sizes, StreamKind, StreamMeta,
+};
+use tertulia_store::{ReadError, Row, RowOp, Store, StoreClosed, Table};
 
 /// Rows read in one go.
 const CHUNK: usize = 1_024;
@@ -164,7 +164,7 @@ fn load_leases(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result
 fn is_known(loaded: &Loaded, place: Place) -> bool {
     let id = |(id, _): &(KeyedId, Identity)| *id;
     match place.1 {
-        crate::crdt::dot::Dot::Keyed(key) => {
+        tertulia_protocol::crdt::dot::Dot::Keyed(key) => {
             loaded.identities.binary_search_by_key(&key, id).is_ok()
         }
         dot => loaded.meta.context.contains(dot),
@@ -469,11 +469,11 @@ pub fn streams(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::hlc::Hlc;
-    use crate::base::ids::{Boot, NodeId};
-    use crate::crdt::dot::Dot;
-    use crate::replication::replica::rows::{TAG, sizes_key};
-    use crate::store::{FileDisk, WriteClass, scratch, scratch_at};
+    use crate::replica::rows::{TAG, sizes_key};
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::{Boot, NodeId};
+    use tertulia_protocol::crdt::dot::Dot;
+    use tertulia_store::{FileDisk, WriteClass, scratch, scratch_at};
 
     const STREAM: Generation = Generation([7; 16]);
 

@@ -1,14 +1,14 @@
 //! What the settings of a stream mean to the protocol, read from its record.
 
-use crate::base::ids::{Generation, SubscriptionId, UserId};
-use crate::base::limits;
-use crate::base::rules::{Rule, rule_on};
-use crate::metadata::Catalog;
-use crate::protocol::lease::Rules;
-use crate::protocol::record::{
+use tertulia_base::ids::{Generation, SubscriptionId, UserId};
+use tertulia_base::limits;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_metadata::Catalog;
+use tertulia_protocol::lease::Rules;
+use tertulia_protocol::record::{
     Ending, Ordering, QueueConfig, RecordState, SubscriptionConfig, TopicConfig, Value,
 };
-use crate::protocol::stream::{Bounds, StreamKind};
+use tertulia_protocol::stream::{Bounds, StreamKind};
 
 /// Rules of a reader without a record: its messages neither die nor expire.
 const NONE: Rules = Rules {
@@ -65,10 +65,7 @@ pub(super) fn owner(catalog: &Catalog, generation: Generation) -> UserId {
 }
 
 /// The kind of a stream and its limits, by its record; `None`: it has no record.
-pub(in crate::replication) fn stream(
-    catalog: &Catalog,
-    generation: Generation,
-) -> Option<(StreamKind, Bounds)> {
+pub(crate) fn stream(catalog: &Catalog, generation: Generation) -> Option<(StreamKind, Bounds)> {
     let Some((_, record)) = catalog.stream_by_generation(generation) else {
         // [R40] A stream that was deleted long ago has no record either, and must not come back.
         return (!rule_on(Rule::OnlyKnownStreamsAreKept))
@@ -88,13 +85,13 @@ pub(in crate::replication) fn stream(
 }
 
 /// The name of the queue or topic of a stream, for operators; empty: it has no record.
-pub(in crate::replication) fn name(catalog: &Catalog, generation: Generation) -> String {
+pub(crate) fn name(catalog: &Catalog, generation: Generation) -> String {
     let (key, _) = catalog.stream_by_generation(generation).unzip();
     key.map(|key| String::from_utf8_lossy(&key.name).into_owned()).unwrap_or_default()
 }
 
 /// Whether a queue or topic is being deleted with all its messages.
-pub(in crate::replication) fn is_discarded(catalog: &Catalog, generation: Generation) -> bool {
+pub(crate) fn is_discarded(catalog: &Catalog, generation: Generation) -> bool {
     let Some((_, record)) = catalog.stream_by_generation(generation) else { return true };
     let ending = match &record.value {
         Value::Queue(queue) => queue.ending,
@@ -105,13 +102,13 @@ pub(in crate::replication) fn is_discarded(catalog: &Catalog, generation: Genera
 }
 
 /// Whether a queue makes dead letters of its expired messages.
-pub(in crate::replication) fn buries_expired(catalog: &Catalog, generation: Generation) -> bool {
+pub(crate) fn buries_expired(catalog: &Catalog, generation: Generation) -> bool {
     let record = catalog.stream_by_generation(generation);
     record.is_some_and(|(_, it)| it.queue().is_some_and(|queue| queue.config.dead_letter_expired))
 }
 
 /// How many replicas the record of a stream asks for; `None`: it has no record.
-pub(in crate::replication) fn replicas(catalog: &Catalog, generation: Generation) -> Option<usize> {
+pub(crate) fn replicas(catalog: &Catalog, generation: Generation) -> Option<usize> {
     let (_, record) = catalog.stream_by_generation(generation)?;
     let wanted = match &record.value {
         Value::Queue(queue) => queue.config.replicas,

@@ -1,11 +1,11 @@
 //! Digests of this node's streams by placement slot: few numbers show whether any stream differs.
 
 use super::{Replica, settings};
-use crate::base::ids::Generation;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{MutexGuard, PoisonError};
+use tertulia_base::ids::Generation;
 
 /// Streams that have the same replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub type Digests = BTreeMap<Generation, u64>;
 
 /// The digests of this node's streams by slot. Bounded by the streams there are.
 #[derive(Debug, Default)]
-pub(in crate::replication) struct Slots {
+pub(crate) struct Slots {
     of: BTreeMap<Placed, SlotDigest>,
     placed: BTreeMap<Generation, Placed>,
 }
@@ -43,7 +43,7 @@ impl Slots {
         self.placed.insert(stream, at);
     }
 
-    pub(in crate::replication) fn forget(&mut self, stream: Generation) {
+    pub(crate) fn forget(&mut self, stream: Generation) {
         let Some(at) = self.placed.remove(&stream) else { return };
         let Some(slot) = self.of.get_mut(&at) else { return };
         if let Some(digest) = slot.streams.remove(&stream) {
@@ -54,17 +54,13 @@ impl Slots {
         }
     }
 
-    pub(in crate::replication) fn digests(&self) -> Vec<(Placed, u64)> {
+    pub(crate) fn digests(&self) -> Vec<(Placed, u64)> {
         self.of.iter().map(|(at, slot)| (*at, slot.digest)).collect()
     }
 
     /// The slots that have another digest here than at the asker, with their streams. Once the answer has
     /// `max` streams, further slots are left out.
-    pub(in crate::replication) fn apart(
-        &self,
-        asked: &[(Placed, u64)],
-        max: usize,
-    ) -> Vec<(Placed, Digests)> {
+    pub(crate) fn apart(&self, asked: &[(Placed, u64)], max: usize) -> Vec<(Placed, Digests)> {
         let (mut apart, mut told) = (Vec::new(), 0);
         for (at, theirs) in asked {
             let slot = self.of.get(at);
@@ -78,11 +74,7 @@ impl Slots {
     }
 
     /// The streams of a slot whose digests differ here and at a peer, or that only one of the two has.
-    pub(in crate::replication) fn differing(
-        &self,
-        at: Placed,
-        theirs: &Digests,
-    ) -> BTreeSet<Generation> {
+    pub(crate) fn differing(&self, at: Placed, theirs: &Digests) -> BTreeSet<Generation> {
         static NONE: Digests = Digests::new();
         let own = self.of.get(&at).map_or(&NONE, |slot| &slot.streams);
         let all = own.keys().chain(theirs.keys());
@@ -96,17 +88,17 @@ fn mix(stream: Generation, digest: u64) -> u64 {
 }
 
 impl Replica {
-    pub(in crate::replication) fn slots(&self) -> MutexGuard<'_, Slots> {
+    pub(crate) fn slots(&self) -> MutexGuard<'_, Slots> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether a digest of the stream is kept.
-    pub(in crate::replication) fn has_digest(&self, stream: Generation) -> bool {
+    pub(crate) fn has_digest(&self, stream: Generation) -> bool {
         self.slots().placed.contains_key(&stream)
     }
 
     /// Keeps a digest that was just computed.
-    pub(in crate::replication) fn keep_digest(&self, stream: Generation, digest: u64) {
+    pub(crate) fn keep_digest(&self, stream: Generation, digest: u64) {
         let slot = self.parts.layouts.now().placement.slot_of(stream);
         let mut slots = self.slots();
         // Checked under the lock: if the record goes after this, `forget` comes later and removes the

@@ -4,16 +4,16 @@ use super::rows::ROW_BYTES;
 use super::scan;
 use super::stream_cell::{Side, StreamCell};
 use super::{Replica, StoreFailed};
-use crate::base::hlc::Hlc;
-use crate::base::ids::SubscriptionId;
-use crate::base::seams::blocking;
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::message::envelope::Envelope;
-use crate::protocol::op::{Answer, OpHeader, ReplicaRefusal, Reply, StoreOp, StoreVote};
-use crate::store::{Admission, Flush, Ticket, WriteClass};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::seams::blocking;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::op::{Answer, OpHeader, ReplicaRefusal, Reply, StoreOp, StoreVote};
+use tertulia_store::{Admission, Flush, Ticket, WriteClass};
 
 impl Replica {
     /// Numbers, seals and stores messages in one decision: the coordinator's own vote. `dots` has the
@@ -86,7 +86,7 @@ impl Replica {
         self.reply(ticket, Answer::Stored(votes)).await
     }
 
-    pub(in crate::replication) async fn store_op(
+    pub(crate) async fn store_op(
         &self,
         op: &StoreOp,
         flush: Flush,

@@ -3,16 +3,16 @@
 use super::closings::Closings;
 use super::missed::Missed;
 use super::routes::Routes;
-use crate::base::ids::{Generation, SubscriptionId, UserId};
-use crate::base::limits::{self, OPERATION_TIME};
-use crate::base::shares::Ledger;
-use crate::crdt::context::DotSet;
-use crate::protocol::stream::{Place, Stream};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_base::ids::{Generation, SubscriptionId, UserId};
+use tertulia_base::limits::{self, OPERATION_TIME};
+use tertulia_base::shares::Ledger;
+use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::stream::{Place, Stream};
 use tokio::sync::Notify;
 
 /// What all streams together keep in memory, to bound and to measure it.
@@ -51,7 +51,7 @@ impl MemoryBudget {
     }
 
     /// Messages that are here and do not open.
-    pub(in crate::replication) fn holes(&self) -> usize {
+    pub(crate) fn holes(&self) -> usize {
         self.holes.load(Relaxed)
     }
 
@@ -194,32 +194,30 @@ pub struct StreamCell {
     left_over: Arc<LeftOver>,
     bells: Mutex<BTreeMap<(SubscriptionId, Side), Arc<Bell>>>,
     /// When the last successful comparison with a read quorum of the replicas began; held while one runs.
-    pub(in crate::replication) confirmed: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    pub(crate) confirmed: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// When a read quorum was last asked for its subscription sets; held while one is asked.
-    pub(in crate::replication) set_confirmed: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    pub(crate) set_confirmed: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// When another replica was last asked for its leases; held while one is asked.
-    pub(in crate::replication) leases_learned: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    pub(crate) leases_learned: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Held while messages move to the dead letters: two rounds at once would deny each other the leases.
-    pub(in crate::replication) burying: tokio::sync::Mutex<()>,
+    pub(crate) burying: tokio::sync::Mutex<()>,
     /// For each new subscription, up to where this node has given it the messages that are older than it.
     adopted: Mutex<BTreeMap<SubscriptionId, Place>>,
     /// The filters of the subscription set that the last publish was matched against.
     routes: Mutex<Option<Arc<Routes>>>,
     /// Messages that were missing here at the last comparisons.
-    pub(in crate::replication) missed: Mutex<Missed>,
+    pub(crate) missed: Mutex<Missed>,
     /// When its context was last made smaller.
-    pub(in crate::replication) closings: Closings,
+    pub(crate) closings: Closings,
     /// The holes when `lasting_holes` last looked, and when that was.
     holed: Mutex<Option<(tokio::time::Instant, DotSet)>>,
     /// When it was loaded from the disk.
-    pub(in crate::replication) loaded_at: tokio::time::Instant,
+    pub(crate) loaded_at: tokio::time::Instant,
 }
 
 impl StreamCell {
     /// For each new subscription, up to where this node has given it the messages that are older than it.
-    pub(in crate::replication) fn adopted(
-        &self,
-    ) -> MutexGuard<'_, BTreeMap<SubscriptionId, Place>> {
+    pub(crate) fn adopted(&self) -> MutexGuard<'_, BTreeMap<SubscriptionId, Place>> {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -262,7 +260,7 @@ impl StreamCell {
 
     /// Messages that have not opened for longer than any operation takes: copies that were on their way to
     /// other replicas when the damage was found have arrived by now.
-    pub(in crate::replication) fn lasting_holes(&self) -> DotSet {
+    pub(crate) fn lasting_holes(&self) -> DotSet {
         let holes = self.decide(|stream| stream.holes());
         let mut last = self.holed.lock().unwrap_or_else(PoisonError::into_inner);
         let lasting = match &*last {
@@ -317,7 +315,7 @@ impl StreamCell {
     }
 
     /// Reads the state for statistics, without counting as a use. `count` may change nothing but statistics.
-    pub(in crate::replication) fn count<T>(&self, count: impl FnOnce(&mut Stream) -> T) -> T {
+    pub(crate) fn count<T>(&self, count: impl FnOnce(&mut Stream) -> T) -> T {
         count(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 

@@ -2,11 +2,11 @@
 //! has one timer: an idle queue costs nothing, a busy one an entry.
 
 use super::stream_cell::{LeftOver, StreamCell};
-use crate::base::clock::ServiceClock;
-use crate::base::ids::Generation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
+use tertulia_base::clock::ServiceClock;
+use tertulia_base::ids::Generation;
 use tokio::sync::Notify;
 
 #[derive(Default)]

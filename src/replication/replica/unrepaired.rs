@@ -2,12 +2,12 @@
 
 use super::Replica;
 use super::stream_cell::StreamCell;
-use crate::base::ids::{Generation, NodeId};
-use crate::protocol::stream::Place;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex as Lock, PoisonError};
+use tertulia_base::ids::{Generation, NodeId};
+use tertulia_protocol::stream::Place;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -47,26 +47,22 @@ impl Unrepaired {
         }
     }
 
-    pub(in crate::replication) fn news_of(&self, peer: NodeId) -> Arc<Notify> {
+    pub(crate) fn news_of(&self, peer: NodeId) -> Arc<Notify> {
         let mut with = self.with.lock().unwrap_or_else(PoisonError::into_inner);
         with.entry(peer).or_default().news.clone()
     }
 
     /// Forgets what was to be compared with a peer that has left.
-    pub(in crate::replication) fn leave(&self, peer: NodeId) {
+    pub(crate) fn leave(&self, peer: NodeId) {
         self.with.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
 
-    pub(in crate::replication) fn take_changed(&self) -> BTreeSet<Generation> {
+    pub(crate) fn take_changed(&self) -> BTreeSet<Generation> {
         std::mem::take(&mut *self.changed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Takes up to so many streams that are to be compared with a peer.
-    pub(in crate::replication) fn take_for(
-        &self,
-        peer: NodeId,
-        max: usize,
-    ) -> BTreeMap<Generation, Instant> {
+    pub(crate) fn take_for(&self, peer: NodeId, max: usize) -> BTreeMap<Generation, Instant> {
         let mut with = self.with.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(RepairsDue { streams, asked, last, .. }) = with.get_mut(&peer) else {
             return BTreeMap::new();
@@ -80,12 +76,12 @@ impl Unrepaired {
     }
 
     /// Notes that the streams that were taken have been compared. Those that were put back are still due.
-    pub(in crate::replication) fn compared(&self, peer: NodeId) {
+    pub(crate) fn compared(&self, peer: NodeId) {
         let mut with = self.with.lock().unwrap_or_else(PoisonError::into_inner);
         with.entry(peer).or_default().asked.clear();
     }
 
-    pub(in crate::replication) fn put_back(
+    pub(crate) fn put_back(
         &self,
         peer: NodeId,
         due: impl IntoIterator<Item = (Generation, Instant)>,
@@ -116,7 +112,7 @@ impl Unrepaired {
     }
 
     /// How many streams are to be compared with a peer.
-    pub(in crate::replication) fn len_for(&self, peer: NodeId) -> usize {
+    pub(crate) fn len_for(&self, peer: NodeId) -> usize {
         let with = self.with.lock().unwrap_or_else(PoisonError::into_inner);
         with.get(&peer).map_or(0, |due| due.streams.len())
     }
@@ -137,7 +133,7 @@ impl Unrepaired {
 
 impl Replica {
     /// Notes a message that is present and does not open as a hole, unless it was settled meanwhile.
-    pub(in crate::replication) fn note_hole(&self, cell: &StreamCell, place: Place) {
+    pub(crate) fn note_hole(&self, cell: &StreamCell, place: Place) {
         // Repair pulls it from a replica that has it undamaged.
         if cell.decide(|stream| stream.note_hole(place)) {
             self.unrepaired().note(cell.generation);

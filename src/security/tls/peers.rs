@@ -5,9 +5,7 @@
 //! still be talked to. So no clock is asked in these handshakes at all.
 
 use super::{CaKey, TlsError, authority, leaf, named};
-use crate::base::ids::NodeId;
-use crate::base::rng::Rng;
-use crate::security::keys::Keys;
+use crate::keys::Keys;
 use p256::pkcs8::EncodePrivateKey as _;
 use rcgen::{ExtendedKeyUsagePurpose, Issuer, SanType, date_time_ymd};
 use rustls::client::Resumption;
@@ -17,6 +15,8 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::rng::Rng;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
@@ -163,10 +163,10 @@ impl TimeProvider for NoClock {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::base::rng::SystemRng;
-    use crate::security::keys::tests::golden_keys;
-    use crate::security::{Certificate, ClientCa, ClusterSecret, ShownCertificate};
+    use crate::keys::tests::golden_keys;
+    use crate::{Certificate, ClientCa, ClusterSecret, ShownCertificate};
     use rustls_pki_types::pem::PemObject as _;
+    use tertulia_base::rng::SystemRng;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     fn of(keys: &Keys, node: u64) -> PeerTls {

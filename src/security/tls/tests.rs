@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::base::clock::{Clock as _, SystemClock};
-use crate::base::rng::SystemRng;
-use crate::security::ClusterSecret;
-use crate::security::keys::tests::{golden_keys, hex};
+use crate::ClusterSecret;
+use crate::keys::tests::{golden_keys, hex};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName};
+use tertulia_base::clock::{Clock as _, SystemClock};
+use tertulia_base::rng::SystemRng;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 

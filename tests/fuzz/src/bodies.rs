@@ -3,13 +3,13 @@
 
 use super::within;
 use std::io::Write as _;
-use tertulia::api::body::decode;
-use tertulia::api::dto::messages::SendRequest;
-use tertulia::api::dto::settlements::SettlementRequest;
-use tertulia::api::dto::subscriptions::SubscriptionConfig;
-use tertulia::api::dto::users::UserPatch;
-use tertulia::api::legacy::{read_form, read_json, row};
-use tertulia::base::limits::PARAMETERS_MAX;
+use tertulia_api::body::decode;
+use tertulia_api::dto::messages::SendRequest;
+use tertulia_api::dto::settlements::SettlementRequest;
+use tertulia_api::dto::subscriptions::SubscriptionConfig;
+use tertulia_api::dto::users::UserPatch;
+use tertulia_api::legacy::{read_form, read_json, row};
+use tertulia_base::limits::PARAMETERS_MAX;
 
 /// How often the middle of an input is repeated, if the input's length is a multiple of [`LONG_EVERY`].
 const REPEATS: usize = 5_000;

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
-use tertulia::config::{Overrides, SettingsError, known_keys, load};
+use tertulia_node::config::{Overrides, SettingsError, known_keys, load};
 
 /// The input is a file; its lines like `TERTULIA_…=…` are variables instead.
 pub fn laws(input: &[u8]) {

@@ -1,7 +1,7 @@
 //! Cursors of lists.
 
 use super::{OURS, THEIRS, bent};
-use tertulia::broker::cursors::List;
+use tertulia_broker::cursors::List;
 
 /// Bytes of a name that a list can be continued behind.
 const NAME_BYTES_MAX: usize = 257;

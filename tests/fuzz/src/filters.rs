@@ -2,8 +2,8 @@
 
 use super::within;
 use std::collections::BTreeMap;
-use tertulia::protocol::filter::{KnownKeys, Matcher};
-use tertulia::protocol::record::Filter;
+use tertulia_protocol::filter::{KnownKeys, Matcher};
+use tertulia_protocol::record::Filter;
 
 /// The input is a record's bytes; or lines: a pattern, a routing key, then attributes like `k=v`,
 /// of which those with `?` before them are the message's alone.

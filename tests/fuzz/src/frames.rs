@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tertulia::base::seams::SystemSpawn;
-use tertulia::rpc::{Class, Frame, Handler, serve};
+use tertulia_base::seams::SystemSpawn;
+use tertulia_net::rpc::{Class, Frame, Handler, serve};
 use tokio::io::AsyncWriteExt as _;
 
 /// The class with the fewest calls at once.

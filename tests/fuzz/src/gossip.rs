@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
-use tertulia::base::ids::{Boot, NodeId};
-use tertulia::base::limits::DATAGRAM_BYTES_MAX;
-use tertulia::base::seams::Datagrams;
-use tertulia::membership::SealedTransport;
-use tertulia::security::{DATAGRAM_SEAL_BYTES, DatagramSealer, Keys};
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::limits::DATAGRAM_BYTES_MAX;
+use tertulia_base::seams::Datagrams;
+use tertulia_net::membership::SealedTransport;
+use tertulia_security::{DATAGRAM_SEAL_BYTES, DatagramSealer, Keys};
 
 const HERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 

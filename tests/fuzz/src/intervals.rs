@@ -2,7 +2,7 @@
 
 use super::within;
 use std::collections::BTreeSet;
-use tertulia::crdt::interval_set::IntervalSet;
+use tertulia_protocol::crdt::interval_set::IntervalSet;
 
 pub fn laws(input: &[u8]) {
     let read = within(64 * input.len() + 1_024, || postcard::from_bytes::<IntervalSet>(input).ok());

@@ -16,8 +16,8 @@ mod names;
 mod receipts;
 
 use std::sync::LazyLock;
-use tertulia::base::rng::Rng;
-use tertulia::security::{ClusterSecret, Keys};
+use tertulia_base::rng::Rng;
+use tertulia_security::{ClusterSecret, Keys};
 
 /// Holds bytes against the laws of a reader.
 type Laws = fn(&[u8]);

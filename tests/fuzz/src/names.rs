@@ -2,7 +2,7 @@
 
 use regex::Regex;
 use std::sync::LazyLock;
-use tertulia::base::names::{
+use tertulia_base::names::{
     NAME_PATTERN, NameError, QueueName, SubscriptionName, TopicName, UserName,
 };
 use url::Url;

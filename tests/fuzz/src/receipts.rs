@@ -4,10 +4,10 @@ use super::{OURS, Sevens, THEIRS, bent, within};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::sync::LazyLock;
-use tertulia::base::ids::{Boot, NodeId};
-use tertulia::base::limits::RECEIPT_CHARS_MAX;
-use tertulia::broker::messages::receipts::Receipt;
-use tertulia::security::{Keys, ReceiptSealer};
+use tertulia_base::ids::{Boot, NodeId};
+use tertulia_base::limits::RECEIPT_CHARS_MAX;
+use tertulia_broker::messages::receipts::Receipt;
+use tertulia_security::{Keys, ReceiptSealer};
 
 static HERE: LazyLock<ReceiptSealer> = LazyLock::new(|| sealer(&OURS, 1));
 static THERE: LazyLock<ReceiptSealer> = LazyLock::new(|| sealer(&OURS, 2));

@@ -1,7 +1,7 @@
 //! The rows of the table of operations, in the document's order.
 
 use super::{Needs, Operation};
-use crate::api::codes;
+use crate::codes;
 
 macro_rules! operations {
     ($($id:ident $method:ident $path:literal $tag:ident $needs:expr;

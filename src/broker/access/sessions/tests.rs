@@ -1,10 +1,10 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::base::clock::Clock as _;
-use crate::broker::Broker;
-use crate::broker::UserPatch;
-use crate::broker::testing::*;
+use crate::Broker;
+use crate::UserPatch;
+use crate::testing::*;
 use futures_util::{pin_mut, poll};
+use tertulia_base::clock::Clock as _;
 
 async fn fail(broker: &Broker, name: &str, address: IpAddr) -> Refusal {
     broker.access.log_in(name, "a wrong guess", 600, address).await.err().unwrap()
@@ -142,7 +142,7 @@ async fn f21_basic_remembers_and_asks_the_user_as_it_is_now() {
     assert!(basic(PASSWORD).await.unwrap().admin);
     broker.access.update_user(&root, "ana", new_password("another one"), None).await.unwrap();
     assert_eq!(basic(PASSWORD).await.err(), refused);
-    broker.objects.delete_user(&root, "ana", crate::broker::Owned::Refuse, None).await.unwrap();
+    broker.objects.delete_user(&root, "ana", crate::Owned::Refuse, None).await.unwrap();
     assert_eq!(basic("another one").await.err(), refused);
     let again = broker.access.register(None, HERE, "ana", "a fourth one").await.unwrap();
     assert_eq!(again.value.password_version, 1);
@@ -384,7 +384,7 @@ async fn a_session_that_was_ended_does_not_spare_itself() {
 #[test]
 fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
     let user = User {
-        id: crate::base::ids::UserId([1; 16]),
+        id: tertulia_base::ids::UserId([1; 16]),
         password: String::new(),
         password_version: 1,
         admin: false,
@@ -410,7 +410,7 @@ fn a_session_of_a_later_epoch_is_good_where_the_user_is_late() {
         expires_boottime_ms: 0,
     };
     assert_eq!([1, 2, 3].map(|epoch| user.keeps(&of(epoch))), [false, true, true]);
-    let other = Session { user: crate::base::ids::UserId([3; 16]), ..of(2) };
+    let other = Session { user: tertulia_base::ids::UserId([3; 16]), ..of(2) };
     assert!(!user.keeps(&other));
 }
 

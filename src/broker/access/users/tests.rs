@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::testing::*;
-use crate::broker::{Broker, BrokerSettings, Owned, QueueChange, etag};
+use crate::testing::*;
+use crate::{Broker, BrokerSettings, Owned, QueueChange, etag};
 use futures_util::future::join_all;
 
 fn password(new: &str, current: Option<&str>) -> UserPatch {
@@ -71,7 +71,7 @@ async fn a_promotion_to_first_administrator_is_finished_after_a_crash() {
 #[tokio::test]
 async fn the_sweep_makes_the_oldest_user_administrator_after_a_crash() {
     let (broker, clock) = broker_with(BrokerSettings {
-        registration: crate::config::RegistrationPolicy::Open,
+        registration: crate::RegistrationPolicy::Open,
         admin_configured: false,
     });
     for name in ["zoe", "ana"] {
@@ -88,10 +88,8 @@ async fn the_sweep_makes_the_oldest_user_administrator_after_a_crash() {
 
 #[tokio::test]
 async fn with_a_configured_administrator_the_first_user_is_none() {
-    let settings = BrokerSettings {
-        registration: crate::config::RegistrationPolicy::Open,
-        admin_configured: true,
-    };
+    let settings =
+        BrokerSettings { registration: crate::RegistrationPolicy::Open, admin_configured: true };
     let (broker, _) = broker_with(settings);
     assert!(!user(&broker, "ana").await.admin);
     let entry = |name: &str| broker.records.catalog.user(&UserName::parse(name).unwrap()).unwrap();
@@ -147,10 +145,8 @@ async fn a_name_is_taken_once_also_at_once() {
 
 #[tokio::test]
 async fn closed_registration_is_for_administrators() {
-    let settings = BrokerSettings {
-        registration: crate::config::RegistrationPolicy::Closed,
-        admin_configured: true,
-    };
+    let settings =
+        BrokerSettings { registration: crate::RegistrationPolicy::Closed, admin_configured: true };
     let (broker, _) = broker_with(settings);
     broker.access.ensure_admin("root", PASSWORD).await.unwrap();
     let closed = Err(Refusal::RegistrationClosed);
@@ -400,7 +396,7 @@ async fn what_becomes_of_a_deleted_users_queues() {
     delete(to("root")).await.unwrap();
     let names: Vec<_> =
         broker.records.catalog.queues_of(root.user).into_iter().map(|(n, _)| n).collect();
-    assert_eq!(names, ["a", "b"].map(|name| crate::base::names::QueueName::parse(name).unwrap()));
+    assert_eq!(names, ["a", "b"].map(|name| tertulia_base::names::QueueName::parse(name).unwrap()));
     let eva = user(&broker, "eva").await;
     broker.objects.put_queue(&eva, "c", QueueChange::default()).await.unwrap();
     broker.objects.delete_user(&eva, "eva", Owned::Delete, None).await.unwrap();
@@ -420,7 +416,7 @@ async fn a_deleted_caller_sees_neither_itself_nor_the_next_user_of_its_name() {
 
 #[tokio::test]
 async fn from_another_machine_only_the_setup_token_makes_an_administrator_and_only_once() {
-    use crate::config::RegistrationPolicy::{Auto, Closed, Open};
+    use crate::RegistrationPolicy::{Auto, Closed, Open};
     for registration in [Auto, Closed, Open] {
         let (broker, _) = broker_with(BrokerSettings { registration, admin_configured: false });
         let access = &broker.access;
@@ -443,7 +439,7 @@ async fn from_another_machine_only_the_setup_token_makes_an_administrator_and_on
 
 #[tokio::test]
 async fn of_several_that_show_the_setup_token_at_once_one_is_registered() {
-    let registration = crate::config::RegistrationPolicy::Closed;
+    let registration = crate::RegistrationPolicy::Closed;
     let (broker, _) = broker_with(BrokerSettings { registration, admin_configured: false });
     let token = broker.access.keys.setup_token();
     let register =

@@ -1,9 +1,9 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::messages::redrive::{Letters, RedriveReport};
-use crate::broker::messages::send::{Due, SendStatus};
-use crate::broker::testing::{broker, broker_and_clock, fault, user};
-use crate::broker::{
+use crate::messages::redrive::{Letters, RedriveReport};
+use crate::messages::send::{Due, SendStatus};
+use crate::testing::{broker, broker_and_clock, fault, user};
+use crate::{
     Action, Body, Broker, Died, Durability, Messages, OutgoingMessage, QueueChange, Reason,
     ReceiveRequest, ReceivedMessage, ReleaseOutcome, Settlement,
 };
@@ -404,8 +404,8 @@ async fn r35_a_redriven_message_is_moved_without_its_old_time_to_live() {
 
 #[tokio::test]
 async fn r34_a_move_that_is_repeated_after_a_purge_of_its_target_stores_the_message_again() {
-    use crate::broker::messages::requeue::successor;
-    use crate::replication::operations::send::Sender;
+    use crate::messages::requeue::successor;
+    use tertulia_replication::operations::send::Sender;
     let broker = broker();
     let (ana, messages) = (with_two_queues(&broker).await, &broker.messages);
     send(&broker, &ana, "x", Due::Default).await;

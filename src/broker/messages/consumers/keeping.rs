@@ -1,12 +1,12 @@
 //! The leases that a consumer holds: how they are updated, checked and given back.
 
 use super::{ConsumerState, Farewell, LeaseKey, PushedLease};
-use crate::base::ids::{Generation, SubscriptionId};
-use crate::broker::messages::consumers::End;
-use crate::broker::messages::receipts::Receipt;
-use crate::protocol::op::{SettleAction, SettleItem};
-use crate::protocol::stream::held_ms;
+use crate::messages::consumers::End;
+use crate::messages::receipts::Receipt;
 use std::collections::BTreeMap;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_protocol::op::{SettleAction, SettleItem};
+use tertulia_protocol::stream::held_ms;
 use tokio::sync::oneshot;
 
 impl ConsumerState {

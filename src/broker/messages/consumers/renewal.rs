@@ -4,12 +4,12 @@
 //! `max_renewal_seconds`: a worker that hangs on a live connection must not keep a message for ever.
 
 use super::{ConsumerState, LeaseKey, PushedLease};
-use crate::base::limits::{CONSUMER_PERIOD, SETTLEMENT_BATCH_MAX};
-use crate::broker::messages::sources::Reading;
-use crate::protocol::op::SettleAction;
-use crate::replication::operations::settle::Settled;
+use crate::messages::sources::Reading;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tertulia_base::limits::{CONSUMER_PERIOD, SETTLEMENT_BATCH_MAX};
+use tertulia_protocol::op::SettleAction;
+use tertulia_replication::operations::settle::Settled;
 use tokio::sync::Notify;
 
 /// The shortest pause between two checks of a consumer's leases.

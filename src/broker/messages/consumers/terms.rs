@@ -1,8 +1,8 @@
 //! The terms of a consumer, and how it ends.
 
-use crate::broker::Refusal;
-use crate::broker::messages::sources::Source;
-use crate::protocol::op::ReleaseOutcome;
+use crate::Refusal;
+use crate::messages::sources::Source;
+use tertulia_protocol::op::ReleaseOutcome;
 
 /// The name of a source of messages: an owned [`Source`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,9 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::testing::{broker, fault, user};
-use crate::broker::{
-    Action, Broker, QueueChange, ReceiveRequest, ReleaseOutcome, Settlement, Source,
-};
+use crate::testing::{broker, fault, user};
+use crate::{Action, Broker, QueueChange, ReceiveRequest, ReleaseOutcome, Settlement, Source};
 
 const DAY: i32 = 86_400;
 
@@ -71,7 +69,7 @@ async fn a_receive_under_a_key_is_answered_again_while_its_leases_run() {
     };
     let first = receive(Some("k")).await.unwrap();
     let again = receive(Some("k")).await.unwrap();
-    let ids = |got: &[crate::broker::ReceivedMessage]| {
+    let ids = |got: &[crate::ReceivedMessage]| {
         got.iter().map(|m| (m.id.clone(), m.fence)).collect::<Vec<_>>()
     };
     assert_eq!((first.len(), ids(&first)), (2, ids(&again)), "a lost answer costs no lease");

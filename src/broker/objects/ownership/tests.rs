@@ -2,16 +2,16 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::broker::access::last_admin::NEEDS_ANOTHER;
-use crate::broker::testing::{broker, queue_record, user};
-use crate::broker::{
+use crate::access::last_admin::NEEDS_ANOTHER;
+use crate::testing::{broker, queue_record, user};
+use crate::{
     Body, Broker, Durability, OutgoingMessage, QueueChange, SubscriptionChange, TopicChange,
     UserPatch,
 };
-use crate::metadata::Draft;
-use crate::protocol::record::{Ending, RecordState};
 use futures_util::poll;
 use std::sync::Arc;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{Ending, RecordState};
 
 /// A broker with an administrator and the user `eva`.
 async fn scene() -> (Arc<Broker>, Caller, Caller) {
@@ -105,6 +105,6 @@ async fn f5_a_subscription_that_ends_while_its_topic_is_sealed_is_no_reader_afte
     // One round of the worker takes the topic's deletion back; the next at the latest ends the subscription.
     broker.objects.finish_deletions().await;
     assert_eq!(broker.objects.finish_deletions().await, None);
-    assert_eq!(crate::broker::testing::readers_of(&broker, topic.generation).filters.len(), 1);
+    assert_eq!(crate::testing::readers_of(&broker, topic.generation).filters.len(), 1);
     assert_eq!(ended, Err(Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }));
 }

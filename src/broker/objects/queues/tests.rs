@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::Broker;
-use crate::broker::etag;
-use crate::broker::testing::*;
+use crate::Broker;
+use crate::etag;
+use crate::testing::*;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 
@@ -152,7 +152,7 @@ async fn any_right_lets_see_and_none_does_not() {
     assert!(broker.objects.get_queue(&root, "q").await.is_ok());
     let refused = broker.objects.get_queue(&eva, "q").await;
     assert!(matches!(refused, Err(Refusal::Forbidden { .. })));
-    for right in <Queue as crate::broker::object::Object>::RIGHTS.iter().copied() {
+    for right in <Queue as crate::object::Object>::RIGHTS.iter().copied() {
         grant(&broker, &ana, "q", "eva", right).await;
         assert_eq!(broker.objects.get_queue(&eva, "q").await.unwrap().name, "q");
     }
@@ -278,7 +278,7 @@ async fn a_user_has_at_most_10000_queues() {
     assert_eq!(refused, Err(Refusal::Quota { what: "queues", limit }));
     assert!(broker.objects.put_queue(&ana, "q", given.clone()).await.is_ok());
     broker.objects.put_queue(&eva, "more", given).await.unwrap();
-    let to = crate::broker::Owned::Transfer(ana.name.clone());
+    let to = crate::Owned::Transfer(ana.name.clone());
     let refused = broker.objects.delete_user(&root, "eva", to, None).await;
     assert_eq!(refused, Err(Refusal::Quota { what: "queues", limit }));
 }
@@ -286,7 +286,7 @@ async fn a_user_has_at_most_10000_queues() {
 #[tokio::test]
 async fn a_queue_is_not_created_for_a_deleted_owner() {
     let (broker, _, ana, _) = scene().await;
-    broker.objects.delete_user(&ana, "me", crate::broker::Owned::Refuse, None).await.unwrap();
+    broker.objects.delete_user(&ana, "me", crate::Owned::Refuse, None).await.unwrap();
     let refused = broker.objects.put_queue(&ana, "q", QueueChange::default()).await;
     assert_eq!(refused, Err(Refusal::Unauthenticated));
     let key = queue_key(&QueueName::parse("q").unwrap());
@@ -295,8 +295,8 @@ async fn a_queue_is_not_created_for_a_deleted_owner() {
 
 #[tokio::test]
 async fn the_rows_of_a_large_deleted_queue_do_not_go_through_the_journal() {
-    use crate::broker::{Body, Durability, Messages, OutgoingMessage};
-    use crate::replication::replica::scan::deletions;
+    use crate::{Body, Durability, Messages, OutgoingMessage};
+    use tertulia_replication::replica::scan::deletions;
     let (broker, _, ana, _) = scene().await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     let stream = queue_record(&broker, "q").generation;

@@ -1,8 +1,8 @@
 //! Settings of a subscription that were given: their bounds, and what is fixed.
 
 use super::*;
-use crate::base::limits::{BACKOFF_SECONDS_MAX, FAILURES_MAX, IN_FLIGHT_MAX, LEASE_SECONDS_MAX};
-use crate::broker::objects::settings::{Setting, numbers};
+use crate::objects::settings::{Setting, numbers};
+use tertulia_base::limits::{BACKOFF_SECONDS_MAX, FAILURES_MAX, IN_FLIGHT_MAX, LEASE_SECONDS_MAX};
 
 /// Settings of a subscription that were given; what is absent is not asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -23,20 +23,20 @@ impl Objects {
 
     /// Ends the subscriptions that read a topic, or deliver into a queue, that is sealed and about to be
     /// freed.
-    pub(in crate::broker) async fn end_dependents(&self, stream: Generation) -> BrokerResult<()> {
+    pub(crate) async fn end_dependents(&self, stream: Generation) -> BrokerResult<()> {
         let mut ending = self.catalog.subscriptions_of(stream);
         ending.extend(self.catalog.links_into(stream));
         self.end_subscriptions(ending).await
     }
 
     /// Ends the subscriptions that a deleted user created.
-    pub(in crate::broker) async fn end_subscriptions_by(&self, user: UserId) -> BrokerResult<()> {
+    pub(crate) async fn end_subscriptions_by(&self, user: UserId) -> BrokerResult<()> {
         self.end_subscriptions(self.catalog.subscriptions_by(user)).await
     }
 
     /// Part of the deletion worker: completes subscriptions that are `Starting`, and ends those that were
     /// left behind when their topic, target queue or creator was deleted.
-    pub(in crate::broker) async fn finish_subscriptions(&self) {
+    pub(crate) async fn finish_subscriptions(&self) {
         for (key, record) in self.catalog.starting() {
             let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
             // A subscription of a topic that is being deleted ends with the topic.
@@ -135,7 +135,7 @@ impl Objects {
         activated
     }
 
-    pub(in crate::broker) async fn stop_reading(
+    pub(crate) async fn stop_reading(
         &self,
         key: &RecordKey,
         sealed: &Arc<Record>,

@@ -3,23 +3,20 @@
 //! repeated for a subscription that was left half-way.
 
 use super::*;
-use crate::base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
-use crate::broker::Outcome;
-use crate::protocol::op;
-use crate::protocol::stream::SubscriptionSet;
+use crate::Outcome;
+use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
+use tertulia_protocol::op;
+use tertulia_protocol::stream::SubscriptionSet;
 
 /// The key of a topic's readers.
-pub(in crate::broker) fn readers_key(topic: Generation) -> RecordKey {
+pub(crate) fn readers_key(topic: Generation) -> RecordKey {
     RecordKey::new(Kind::Readers, topic.0)
 }
 
 impl Objects {
     /// A subscription's topic, as operations on its messages see it; `None` when the topic is gone
     /// or being deleted.
-    pub(in crate::broker) fn topic_of(
-        &self,
-        subscription: &Record,
-    ) -> Option<(Arc<Record>, StreamRef)> {
+    pub(crate) fn topic_of(&self, subscription: &Record) -> Option<(Arc<Record>, StreamRef)> {
         let Value::Subscription(value) = &subscription.value else { return None };
         let (_, record) = self.catalog.stream_by_generation(value.topic)?;
         let topic = Topic::of(&record.value).filter(|_| record.state == RecordState::Live)?;
@@ -163,12 +160,12 @@ impl Objects {
     }
 
     /// Frees the readers' register of a deleted topic.
-    pub(in crate::broker) async fn free_readers(&self, topic: Generation) -> BrokerResult<()> {
+    pub(crate) async fn free_readers(&self, topic: Generation) -> BrokerResult<()> {
         self.records.free(&readers_key(topic)).await.map(|_| ())
     }
 
     /// The result of asking replicas about a topic as a whole, with a refusal translated for the client.
-    pub(in crate::broker) async fn or_refusal_of_topic<T>(
+    pub(crate) async fn or_refusal_of_topic<T>(
         &self,
         topic: Generation,
         told: Result<T, op::ReplicaRefusal>,

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::testing::*;
-use crate::broker::{Broker, Messages, Owned, QueueChange, TopicChange, etag};
+use crate::testing::*;
+use crate::{Broker, Messages, Owned, QueueChange, TopicChange, etag};
 use std::collections::BTreeMap;
 
 fn none() -> SubscriptionChange {
@@ -255,7 +255,7 @@ async fn a_link_is_suspended_when_its_creator_loses_a_right() {
     assert!(why().unwrap().contains("`subscribe`"));
     broker.objects.put_topic_grant(&ana, "news", "*", [Right::Subscribe]).await.unwrap();
     assert_eq!(why(), None);
-    let disable = crate::broker::UserPatch { disabled: Some(true), ..Default::default() };
+    let disable = crate::UserPatch { disabled: Some(true), ..Default::default() };
     broker.access.update_user(&root, "eva", disable, None).await.unwrap();
     assert!(why().unwrap().contains("`subscribe`"));
 }
@@ -427,14 +427,14 @@ async fn r45_a_user_that_lost_the_subscribe_right_sees_no_message() {
     let (broker, root, ana, eva) = scene().await;
     put(&broker, &eva, "a", &none()).await;
     broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
-    let source = crate::broker::Source::Subscription { topic: "news", name: "a" };
+    let source = crate::Source::Subscription { topic: "news", name: "a" };
     let refused = broker.messages.browse(&eva, source, None, None, 10).await.err();
     assert_eq!(refused, Some(Refusal::Forbidden { needs: "subscribe" }));
     assert!(broker.messages.browse(&root, source, None, None, 10).await.is_ok());
-    let request = crate::broker::ReceiveRequest {
+    let request = crate::ReceiveRequest {
         from_dead: true,
         max_messages: 1,
-        ..crate::broker::ReceiveRequest::default()
+        ..crate::ReceiveRequest::default()
     };
     assert_eq!(broker.messages.receive(&eva, source, request, || {}).await.unwrap().len(), 0);
 }
@@ -450,6 +450,6 @@ async fn r36_what_ended_before_it_had_begun_is_no_reader() {
     let started = broker.objects.started(&key("a"), starting.clone()).await;
     assert_eq!(started, Err(Refusal::SubscriptionNotFound));
     let (topic, _) = broker.objects.topic_of(&starting).unwrap();
-    let readers = crate::broker::testing::readers_of(&broker, topic.generation);
+    let readers = crate::testing::readers_of(&broker, topic.generation);
     assert!(readers.filters.is_empty(), "{readers:?}");
 }

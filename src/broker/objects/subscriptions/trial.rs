@@ -1,10 +1,10 @@
 //! The trial of a message against a topic's filters. Nothing is published.
 
-use crate::broker::objects::{Objects, name_of};
-use crate::broker::{BrokerResult, Caller, Refusal};
-use crate::protocol::filter::{KnownKeys, Matcher};
-use crate::protocol::record::Filter;
+use crate::objects::{Objects, name_of};
+use crate::{BrokerResult, Caller, Refusal};
 use std::collections::BTreeMap;
+use tertulia_protocol::filter::{KnownKeys, Matcher};
+use tertulia_protocol::record::Filter;
 
 /// A message as filters see it, and a filter that no subscription needs to have yet.
 #[derive(Clone, Debug, Default)]

@@ -1,9 +1,9 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::broker::testing::*;
-use crate::broker::{Broker, Owned, QueueChange, SubscriptionChange, etag};
-use crate::protocol::record::RecordKey;
+use crate::testing::*;
+use crate::{Broker, Owned, QueueChange, SubscriptionChange, etag};
 use futures_util::future::join_all;
+use tertulia_protocol::record::RecordKey;
 
 fn bytes(max_message_bytes: i32) -> TopicChange {
     TopicChange { max_message_bytes: Some(max_message_bytes), ..TopicChange::default() }

@@ -1,17 +1,17 @@
 //! A replica whose disk is made of rows in memory: what it writes can be loaded again.
-use crate::base::ids::{Generation, RequesterId, UserId};
 use crate::crdt::dot::KeyedId;
 use crate::layout::view::ViewId;
+use crate::lease::GrantRow;
 use crate::message::envelope::{Envelope, Header};
-use crate::protocol::lease::GrantRow;
-use crate::protocol::op::{
+use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReleaseOutcome, SettleAction, SettleItem,
     SettleOp, SettleVote, StoreOp,
 };
-use crate::protocol::stream::*;
+use crate::stream::*;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::ids::{Generation, RequesterId, UserId};
 
 pub(super) const ME: NodeId = NodeId(1);
 pub(super) const BOOT: Boot = Boot(1);

@@ -1,9 +1,9 @@
 //! Copies whose names are hashes: which of them are the same, and when they are forgotten [F17].
 
 use super::*;
-use crate::base::ids::Generation;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::{Envelope, Original};
+use tertulia_base::ids::Generation;
 
 const ID: KeyedId = KeyedId([7; 16]);
 

@@ -1,8 +1,8 @@
 //! Groups: one message of a group is out at a time, in order, and no group gets stuck.
 use super::bench::*;
 use crate::message::envelope::GroupHash;
-use crate::protocol::op::{Purpose, SettleAction, SettleItem, SettleVote};
-use crate::protocol::stream::*;
+use crate::op::{Purpose, SettleAction, SettleItem, SettleVote};
+use crate::stream::*;
 use proptest::prelude::*;
 
 #[derive(Clone, Debug)]
@@ -143,7 +143,7 @@ impl Run {
         for place in self.bench.stream.dead(Q, None, usize::MAX) {
             let item = SettleItem {
                 place,
-                requester: crate::base::ids::RequesterId([0xff; 16]),
+                requester: tertulia_base::ids::RequesterId([0xff; 16]),
                 counter: 0,
                 receive_count: 0,
                 failure_count: 0,

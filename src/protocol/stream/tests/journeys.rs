@@ -1,12 +1,10 @@
 //! Delays, times to live, dead letters, keys, purges, groups and readers.
 use super::bench::*;
-use crate::base::ids::{Generation, UserId};
 use crate::crdt::dot::{KeyedId, SendKey};
 use crate::message::envelope::{DeathReason, GroupHash, Header, Kept};
-use crate::protocol::op::{
-    Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote, StoreVote,
-};
-use crate::protocol::stream::*;
+use crate::op::{Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote, StoreVote};
+use crate::stream::*;
+use tertulia_base::ids::{Generation, UserId};
 
 #[test]
 fn f11_a_delayed_message_is_nobodys_before_its_time_also_over_a_restart() {
@@ -388,7 +386,7 @@ fn a_message_id_survives_its_text() {
     let hlc = Hlc { wall_ms: 1_780_000_000_000, logical: 3, node: ME };
     let minted = Dot::Minted { node: ME, boot: BOOT, seq: 9 };
     let keyed = Dot::Keyed(KeyedId([7; 16]));
-    let copy = minted.copied_by(crate::base::ids::LinkId([5; 16]), 1, &[0; 32]);
+    let copy = minted.copied_by(tertulia_base::ids::LinkId([5; 16]), 1, &[0; 32]);
     for dot in [minted, keyed, copy] {
         let id = MessageId::of((hlc, dot));
         let text = id.text(S);

@@ -1,12 +1,12 @@
 //! Readers that get messages which were kept before they subscribed.
 use super::bench::*;
 use super::repairs::{S, two};
-use crate::base::ids::RequesterId;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::Header;
-use crate::protocol::op::{LeaseDot, LeaseOp, Purpose, ReplicaRefusal};
-use crate::protocol::record::Filter;
-use crate::protocol::stream::*;
+use crate::op::{LeaseDot, LeaseOp, Purpose, ReplicaRefusal};
+use crate::record::Filter;
+use crate::stream::*;
+use tertulia_base::ids::RequesterId;
 
 /// S has subscribed to messages that were kept for another reader. A replica that gets such a message later
 /// has to open it for S, or it would seem to say that S is done with it.

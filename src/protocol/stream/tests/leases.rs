@@ -1,10 +1,10 @@
 //! Requests for leases that a replica meets after a restart, or with a damaged message.
 use super::bench::*;
 use super::repairs::two;
-use crate::base::ids::{Boot, RequesterId};
 use crate::crdt::dot::KeyedId;
-use crate::protocol::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
-use crate::protocol::stream::*;
+use crate::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
+use crate::stream::*;
+use tertulia_base::ids::{Boot, RequesterId};
 
 /// A request for a lease of one message.
 fn ask(requester: u8, counter: u64, dot: LeaseDot, duration_ms: u64) -> LeaseOp {

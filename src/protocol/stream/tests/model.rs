@@ -1,8 +1,8 @@
 //! The stream against a model of it that is too simple to be wrong: a list of messages, each with
 //! all that is known of it, searched from one end to the other.
 use super::bench::*;
-use crate::protocol::op::{Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote};
-use crate::protocol::stream::*;
+use crate::op::{Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote};
+use crate::stream::*;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
@@ -57,7 +57,7 @@ fn pause_ms(failures: u32, by: &SettleItem) -> u64 {
         requester: by.requester,
         receive_count: 0,
         failure_count: 0,
-        hold: crate::protocol::lease::Hold::Dead,
+        hold: crate::lease::Hold::Dead,
         death: None,
         redrives: 0,
         redriven_ms: 0,
@@ -344,7 +344,7 @@ impl Pair {
                 }
             }
             Step::Forced { which, action } if !self.items.is_empty() => {
-                let requester = crate::base::ids::RequesterId([0xff; 16]);
+                let requester = tertulia_base::ids::RequesterId([0xff; 16]);
                 let of = self.items[which % self.items.len()];
                 let item = SettleItem { requester, counter: 0, ..of };
                 let counted = self.in_model(item.place).hear(&item, action, now);

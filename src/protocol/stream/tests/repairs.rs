@@ -1,13 +1,13 @@
 //! What one replica takes over from another, rule by rule.
 use super::bench::*;
-use crate::base::ids::{Boot, RequesterId};
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::{GroupHash, Header};
-use crate::protocol::op::{
+use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReleaseOutcome, ReplicaRefusal, SettleAction, SettleVote,
 };
-use crate::protocol::record::Filter;
-use crate::protocol::stream::*;
+use crate::record::Filter;
+use crate::stream::*;
+use tertulia_base::ids::{Boot, RequesterId};
 
 pub(super) const S: SubscriptionId = SubscriptionId([1; 16]);
 

@@ -1,17 +1,17 @@
 //! Three replicas of a queue, with nothing but the decisions of their streams: requests reach random
 //! replicas, and what the protocol promises holds.
 use super::bench::*;
-use crate::base::ids::RequesterId;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::{Envelope, Kept};
-use crate::protocol::op::{
+use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, SettleAction, SettleItem, SettleVote, StoreVote,
 };
-use crate::protocol::stream::*;
+use crate::stream::*;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::collections::BTreeSet;
+use tertulia_base::ids::RequesterId;
 
 mod contents;
 mod gate;

@@ -1,9 +1,9 @@
 //! Delay, time to live and retention of a message that was stored elsewhere before it came here.
 use super::bench::*;
+use crate::lease::Hold;
 use crate::message::envelope::{Header, Kept};
-use crate::protocol::lease::Hold;
-use crate::protocol::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
-use crate::protocol::stream::*;
+use crate::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
+use crate::stream::*;
 
 const HOUR_MS: u64 = 3_600_000;
 const NOW_MS: u64 = 100 * HOUR_MS;
@@ -60,7 +60,7 @@ fn r22_the_payload_of_a_lease_brings_its_age_along() {
     let op = LeaseOp {
         header: super::bench::header(1),
         reader: Q,
-        requester: crate::base::ids::RequesterId([1; 16]),
+        requester: tertulia_base::ids::RequesterId([1; 16]),
         holder: "bob".into(),
         purpose: Purpose::Deliver,
         counter: 1,
@@ -80,7 +80,7 @@ fn what_others_have_under_lease_is_left_alone_and_comes_back() {
     let attempt = Attempt {
         place,
         counter: 7,
-        requester: crate::base::ids::RequesterId([9; 16]),
+        requester: tertulia_base::ids::RequesterId([9; 16]),
         receive_count: 1,
         failure_count: 0,
         hold: Hold::Leased { until_ms: 60_000 },

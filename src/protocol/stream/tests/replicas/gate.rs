@@ -2,13 +2,13 @@
 use super::purges::h39_a_purge_arrives_after_its_key_was_used_again;
 use super::redrives::h28_repair_copies_a_running_lease;
 use super::*;
-use crate::base::rules::{Rule, without};
 use crate::layout::view::{View, ViewId};
 use crate::message::envelope::GroupHash;
-use crate::protocol::op::{Closes, QuorumOutcome, ReleaseOutcome, Seal};
-use crate::protocol::quorum::Tally;
-use crate::protocol::register::tests::h43_an_acceptance_is_late;
+use crate::op::{Closes, QuorumOutcome, ReleaseOutcome, Seal};
+use crate::quorum::Tally;
+use crate::register::tests::h43_an_acceptance_is_late;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use tertulia_base::rules::{Rule, without};
 
 /// The replicas in a mask.
 const A: u8 = 0b001;

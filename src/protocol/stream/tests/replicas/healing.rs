@@ -1,6 +1,6 @@
 //! What has to happen when nothing fails any more: replicas agree, and the queue runs empty.
 use super::*;
-use crate::protocol::op::StoreOp;
+use crate::op::StoreOp;
 
 impl Cluster {
     /// Each replica repairs from every other one, twice.

@@ -1,0 +1,148 @@
+//! The cap on requests being worked on, and the way out of it for one that only waits.
+
+use poem::Request;
+use poem::error::ResponseError;
+use poem::http::StatusCode;
+use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::ids::UserId;
+use tertulia_base::limits;
+use tertulia_base::memory::Account;
+use tertulia_base::shares::{Share, Shares};
+
+/// The client has its share of the requests that this node works on. Nothing was done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the node works on as many of your requests as it can")]
+pub struct TooManyRequests;
+
+impl ResponseError for TooManyRequests {
+    fn status(&self) -> StatusCode {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+}
+
+/// The slots for requests, shared by user; all strangers count as one user. Clones are the same slots.
+#[derive(Clone)]
+pub struct RequestSlots(Shares<Option<UserId>>);
+
+impl RequestSlots {
+    /// A cap of `slots_max` requests.
+    #[must_use]
+    pub fn new(slots_max: usize) -> Self {
+        Self(Shares::new(slots_max))
+    }
+
+    /// Takes a slot for a request, which carries an [`InFlight`] to its handler from then on. A request without an
+    /// account takes none.
+    ///
+    /// # Errors
+    /// [`TooManyRequests`], when the account's user has its share.
+    pub fn enter(
+        &self,
+        request: &mut Request,
+        account: Option<&Account>,
+    ) -> Result<SlotGuard, TooManyRequests> {
+        let working = account.map(|account| self.take(account.user())).transpose()?;
+        let in_flight = InFlight { cap: self.clone(), slot: Arc::new(Mutex::new(working)) };
+        request.set_data(in_flight.clone());
+        Ok(SlotGuard(in_flight))
+    }
+
+    fn take(&self, user: Option<UserId>) -> Result<Working, TooManyRequests> {
+        let Some(share) = self.0.take(user) else {
+            let reason = "too_many_requests";
+            metrics::counter!("tertulia_http_refused_total", "reason" => reason).increment(1);
+            return Err(TooManyRequests);
+        };
+        metrics::gauge!("tertulia_http_requests_in_flight").increment(1.0);
+        Ok(Working { _share: share })
+    }
+}
+
+impl Default for RequestSlots {
+    fn default() -> Self {
+        Self::new(limits::REQUESTS_IN_FLIGHT_MAX)
+    }
+}
+
+/// A handler's hold on its own slot; extract it as `Data<&InFlight>` or `request.data()`.
+#[derive(Clone)]
+pub struct InFlight {
+    cap: RequestSlots,
+    slot: Arc<Mutex<Option<Working>>>,
+}
+
+impl InFlight {
+    /// Gives the slot to others, when the request begins to wait. Waiting requests have a bound of their own.
+    pub fn release(&self) {
+        self.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+
+    /// Another slot of this node, for work that counts like a request, such as an operation of a WebSocket.
+    ///
+    /// # Errors
+    /// [`TooManyRequests`], when the user has its share.
+    pub fn another(&self, user: UserId) -> Result<Working, TooManyRequests> {
+        self.cap.take(Some(user))
+    }
+}
+
+/// A slot, until it is dropped.
+pub struct Working {
+    _share: Share<Option<UserId>>,
+}
+
+impl Drop for Working {
+    fn drop(&mut self) {
+        metrics::gauge!("tertulia_http_requests_in_flight").decrement(1.0);
+    }
+}
+
+/// Frees the slot when the request ends or is dropped, even if an [`InFlight`] of it lives on.
+pub struct SlotGuard(InFlight);
+
+impl Drop for SlotGuard {
+    fn drop(&mut self) {
+        self.0.release();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tertulia_base::memory::Memory;
+
+    /// The slot of a user's request, and what its handler gets.
+    fn enter(slots: &RequestSlots, user: u8) -> Result<(SlotGuard, InFlight), TooManyRequests> {
+        let account = Memory::default().of_user(UserId([user; 16]), [192, 0, 2, 1].into());
+        let mut request = Request::default();
+        let slot = slots.enter(&mut request, Some(&account))?;
+        Ok((slot, request.data::<InFlight>().unwrap().clone()))
+    }
+
+    #[test]
+    fn above_its_share_a_user_is_refused_and_slots_come_back() {
+        let slots = RequestSlots::new(2);
+        let first = enter(&slots, 1).unwrap();
+        assert_eq!(enter(&slots, 1).err().unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert!(enter(&slots, 2).is_ok());
+        drop(first);
+        assert!(enter(&slots, 1).is_ok() && enter(&slots, 1).is_ok());
+    }
+
+    #[test]
+    fn a_request_that_waits_lends_its_slot() {
+        let slots = RequestSlots::new(1);
+        let (_slot, waiting) = enter(&slots, 1).unwrap();
+        waiting.release();
+        assert!(enter(&slots, 1).is_ok());
+    }
+
+    #[test]
+    fn a_slot_does_not_outlive_its_request() {
+        let slots = RequestSlots::new(1);
+        let (slot, _kept) = enter(&slots, 1).unwrap();
+        drop(slot);
+        assert!(enter(&slots, 1).is_ok());
+    }
+}

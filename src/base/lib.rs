@@ -1,0 +1,29 @@
+//! Types and traits that every other crate uses: identifiers, validated names, limits, memory and connection
+//! quotas, clocks, and the status of background workers.
+//!
+//! It must not know about the protocol, storage or the API. Any edit here rebuilds the whole workspace, so
+//! something that only one crate needs belongs in that crate.
+//!
+//! Requests do not pass through this crate. Other crates reach clocks, disks, sockets, tasks and entropy through
+//! the traits in [`seams`], which lets the simulation replace them.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod clock;
+pub mod cluster_clock;
+pub mod connections;
+pub mod container;
+pub mod encode;
+pub mod hlc;
+pub mod ids;
+pub mod invariant;
+pub mod limits;
+pub mod memory;
+pub mod names;
+pub mod rng;
+pub mod roster;
+pub mod rules;
+pub mod seams;
+pub mod shares;
+#[cfg(any(test, feature = "checks"))]
+pub mod sizes;

@@ -1,0 +1,329 @@
+//! The product's rules: users, sessions, API keys, permissions and quotas; queues, topics and subscriptions; and
+//! what it means to send, publish, receive and acknowledge.
+//!
+//! It must not know about HTTP, JSON, disks or sockets, or how a record becomes durable.
+//!
+//! The API crate authenticates a request into a [`Caller`] and calls a method of the [`Broker`]. The method checks
+//! permissions and settings against the local catalog. It then changes metadata by compare-and-swap, or passes
+//! messages to the replication crate. Security-relevant events go to the log target `audit`.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod access;
+mod audit;
+pub mod backlogs;
+pub mod cluster;
+pub mod cursors;
+#[cfg(test)]
+mod loading_tests;
+#[cfg(test)]
+mod lookup_tests;
+pub mod messages;
+pub mod object;
+pub mod objects;
+#[cfg(test)]
+mod publish_tests;
+mod records;
+pub mod refusal;
+#[cfg(test)]
+mod settings_tests;
+#[cfg(any(test, feature = "checks"))]
+pub mod testing;
+
+pub use access::quotas::{Quota, QuotaChange};
+pub use access::sessions::{NewSession, SessionTerms};
+pub use access::users::UserPatch;
+pub use messages::consumers::{Consumer, End, Farewell, FlowControl, SourceName};
+pub use messages::publish::PublishResult;
+pub use messages::receive::{ReceiveRequest, ReceivedMessage};
+pub use messages::send::{Durability, OutgoingMessage, SendResult, SendStatus};
+pub use messages::settle::{Action, ExtendedLease, Settlement, Verdict};
+pub use messages::sources::{Address, Source};
+pub use messages::usage::Usage;
+pub use objects::deletions::{Deleted, Messages};
+pub use objects::ownership::Owned;
+pub use objects::queues::QueueChange;
+pub use objects::subscriptions::SubscriptionChange;
+pub use objects::topics::TopicChange;
+pub use refusal::{Difference, Fault, Outcome, Refusal};
+pub use tertulia_protocol::message::envelope::{Body, Content, DeathReason, Died, Reason};
+pub use tertulia_protocol::op::ReleaseOutcome;
+
+use access::Access;
+use backlogs::Backlogs;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use cluster::{ClusterControl, ClusterParts};
+use messages::Messaging;
+use objects::Objects;
+use records::Records;
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
+use tertulia_base::memory::{Memory, MemoryFull};
+use tertulia_base::names::UserName;
+use tertulia_base::roster::Roster;
+use tertulia_base::seams::{Clock, Rng};
+use tertulia_metadata::{ChangeError, Registers};
+use tertulia_protocol::record::{Record, RecordKey, Right};
+use tertulia_replication::Replication;
+use tertulia_security::{Keys, Passwords, ReceiptSealer};
+use tokio_util::sync::CancellationToken;
+
+/// What an operation of the broker answers.
+pub type BrokerResult<T> = Result<T, Refusal>;
+
+/// Who may register.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RegistrationPolicy {
+    /// Clients on the node's own machine, while the listener is a loopback address.
+    Auto,
+    /// Every client.
+    Open,
+    /// No client; administrators create users.
+    Closed,
+}
+
+/// Settings that the rules depend on.
+#[derive(Clone, Debug)]
+pub struct BrokerSettings {
+    /// Which clients may register a user; administrators always may.
+    pub registration: RegistrationPolicy,
+    /// `auth.admin_username` names an administrator, so the first user does not become one.
+    pub admin_configured: bool,
+}
+
+/// What a broker is made of.
+pub struct BrokerParts {
+    /// The registers, with the catalog of decided records.
+    pub registers: Arc<Registers>,
+    /// The cluster's keys.
+    pub keys: Arc<Keys>,
+    /// Hashes passwords, at the configured cost.
+    pub passwords: Arc<Passwords>,
+    /// The machine's clocks.
+    pub clock: Arc<dyn Clock>,
+    /// Entropy.
+    pub rng: Arc<dyn Rng>,
+    /// The node's part in the replication of streams.
+    pub replication: Replication,
+    /// Seals receipts.
+    pub receipts: Arc<ReceiptSealer>,
+    /// Cancelled when the node stops: waits end early.
+    pub stopping: CancellationToken,
+    /// This node's identity, and its view of the cluster.
+    pub cluster: ClusterParts,
+    /// The node's background workers and their states.
+    pub roster: Arc<Roster>,
+    /// The memory that clients make this node hold.
+    pub memory: Memory,
+    /// Settings.
+    pub settings: BrokerSettings,
+}
+
+/// The product's rules, in parts. Each part uses only those before it.
+pub struct Broker {
+    /// Tests arrange records that no request would leave.
+    #[cfg(any(test, feature = "checks"))]
+    records: Arc<Records>,
+    /// Users, credentials and rights.
+    pub access: Arc<Access>,
+    /// Queues, topics and subscriptions.
+    pub objects: Arc<Objects>,
+    /// Sending, receiving and settling.
+    pub messages: Arc<Messaging>,
+    /// Members and the layout.
+    pub cluster: Arc<ClusterControl>,
+    /// What waits where, now and over the last hour.
+    pub backlogs: Arc<Backlogs>,
+    /// The memory that clients make this node hold.
+    pub memory: Memory,
+}
+
+impl Broker {
+    /// Builds each part on those before it.
+    #[must_use]
+    pub fn new(parts: &BrokerParts) -> Self {
+        let records = Arc::new(Records::new(parts));
+        let access = Arc::new(Access::new(parts, &records));
+        let objects = Arc::new(Objects::new(parts, &records, &access));
+        let memory = parts.memory.clone();
+        let messages = Arc::new(Messaging::new(parts, &records, &access, &objects, &memory));
+        let cluster = Arc::new(ClusterControl::new(parts, &access));
+        let backlogs = Arc::new(Backlogs::new(parts, &access, &objects, &cluster));
+        Self {
+            #[cfg(any(test, feature = "checks"))]
+            records,
+            access,
+            objects,
+            messages,
+            cluster,
+            backlogs,
+            memory,
+        }
+    }
+}
+
+impl From<MemoryFull> for Refusal {
+    fn from(MemoryFull: MemoryFull) -> Self {
+        Self::Overloaded { why: MemoryFull::WHY }
+    }
+}
+
+/// What a failed change of a record means to a client.
+fn refusal_of_change(error: &ChangeError) -> Refusal {
+    match error {
+        ChangeError::Conflict(_) => Refusal::PreconditionFailed,
+        ChangeError::NotStored(why) => Refusal::Overloaded { why },
+        ChangeError::Unknown | ChangeError::Overtaken => {
+            Refusal::NotEnoughReplicas { outcome: Outcome::Unknown }
+        }
+        ChangeError::NoQuorum => Refusal::NotEnoughReplicas { outcome: Outcome::NotStored },
+    }
+}
+
+/// The authenticated user that a request comes from.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The user's id.
+    pub user: UserId,
+    /// The user's name.
+    pub name: UserName,
+    /// Whether it was an administrator when it was authenticated.
+    pub admin: bool,
+    /// How it was authenticated.
+    pub credential: Credential,
+    /// Where its request comes from.
+    pub origin: RequestOrigin,
+}
+
+impl Caller {
+    /// The rights that the caller's API key is limited to; `None`: there is no limit.
+    #[must_use]
+    pub fn scopes(&self) -> Option<&BTreeSet<Right>> {
+        match &self.credential {
+            Credential::ApiKey { scopes, .. } => scopes.as_ref(),
+            Credential::Session { .. } | Credential::Password { .. } => None,
+        }
+    }
+}
+
+/// Where a request comes from: for limits and for the audit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestOrigin {
+    /// The client's address.
+    pub address: IpAddr,
+    /// The request's id, as responses and the log show it.
+    pub request_id: Arc<str>,
+    /// The request was made on this machine, and no other machine can reach the node.
+    pub is_local: bool,
+}
+
+impl From<IpAddr> for RequestOrigin {
+    /// The origin of a call that belongs to no client request: it is made in this process.
+    fn from(address: IpAddr) -> Self {
+        Self { address, request_id: "-".into(), is_local: true }
+    }
+}
+
+/// What a caller was authenticated by.
+#[derive(Clone, Debug)]
+pub enum Credential {
+    /// A session's token.
+    Session {
+        /// Its public id.
+        id: SessionId,
+        /// Its record.
+        key: RecordKey,
+    },
+    /// An API key.
+    ApiKey {
+        /// Its public id.
+        id: ApiKeyId,
+        /// The only rights that it gives; `None`: all rights of its user.
+        scopes: Option<BTreeSet<Right>>,
+    },
+    /// User name and password.
+    Password {
+        /// The version of the password that matched: a new password ends waits and connections.
+        version: u64,
+    },
+}
+
+/// One page of a list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page<T> {
+    /// Its items, in order.
+    pub items: Vec<T>,
+    /// Where the next page begins; absent on the last.
+    pub next: Option<String>,
+}
+
+/// A named thing and the version of its record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry<T> {
+    /// Its name.
+    pub name: String,
+    /// Its record, for the etag.
+    pub record: Arc<Record>,
+    /// What it is.
+    pub value: T,
+}
+
+/// A record's etag: 22 characters of `[A-Za-z0-9_-]` that change with every version, and with
+/// every creation of the name. A hash, so that it tells nothing else.
+#[must_use]
+pub fn etag(record: &Record) -> String {
+    let hash = Sha256::new()
+        .chain_update(record.generation.0)
+        .chain_update(record.version.to_le_bytes())
+        .finalize();
+    URL_SAFE_NO_PAD.encode(&hash[..16])
+}
+
+/// Checks `If-Match` (without its quotes; `*` fits all).
+pub(crate) fn check_if_match(if_match: Option<&str>, record: &Record) -> BrokerResult<()> {
+    match if_match {
+        Some(wanted) if wanted != "*" && wanted != etag(record) => Err(Refusal::PreconditionFailed),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use tertulia_base::ids::Generation;
+    use tertulia_protocol::record::{RecordState, Value};
+
+    fn record(generation: [u8; 16], version: u64) -> Record {
+        let generation = Generation(generation);
+        Record { generation, version, state: RecordState::Live, value: Value::Nothing }
+    }
+
+    proptest! {
+        #[test]
+        fn an_etag_names_one_version_of_one_creation(
+            (one, other) in any::<([u8; 16], [u8; 16])>(), version in 0u64..u64::MAX,
+        ) {
+            let text = etag(&record(one, version));
+            prop_assert_eq!(text.len(), 22);
+            prop_assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-'));
+            prop_assert_eq!(&text, &etag(&record(one, version)));
+            prop_assert_ne!(&text, &etag(&record(one, version + 1)));
+            prop_assert!(one == other || text != etag(&record(other, version)));
+            prop_assert_eq!(check_if_match(Some(&text), &record(one, version)), Ok(()));
+            let next = check_if_match(Some(&text), &record(one, version + 1));
+            prop_assert_eq!(next, Err(Refusal::PreconditionFailed));
+        }
+    }
+
+    #[test]
+    fn no_if_match_and_a_star_fit_all() {
+        assert_eq!(check_if_match(None, &record([1; 16], 1)), Ok(()));
+        assert_eq!(check_if_match(Some("*"), &record([1; 16], 1)), Ok(()));
+        assert_eq!(check_if_match(Some(""), &record([1; 16], 1)), Err(Refusal::PreconditionFailed));
+    }
+}

@@ -1,0 +1,34 @@
+//! A running node: loads the [`config`], sets up [`telemetry`], opens the data directory, connects the other
+//! crates, and shuts them down in order.
+//!
+//! It must not contain protocol or product rules, and it must not know about the command line.
+//!
+//! Requests do not pass through this crate. [`Node::start`] binds the listeners, and registers the API as the HTTP
+//! endpoint and the metadata and replication servers as RPC handlers.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod birth;
+mod certificate;
+pub mod config;
+mod entrance;
+pub mod folder;
+pub mod identity;
+mod links;
+pub mod merging;
+mod opening;
+pub mod parts;
+mod ports;
+pub mod recovery;
+mod running;
+mod seeds;
+mod start_error;
+mod starts;
+pub mod telemetry;
+mod wiring;
+
+pub use certificate::CertificateError;
+pub use parts::Parts;
+pub use running::Node;
+pub use start_error::StartError;
+pub use wiring::uncertified;

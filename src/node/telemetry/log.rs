@@ -1,0 +1,195 @@
+//! The log. Its lines are written by a thread of their own, so that a reader who is slow or gone holds up nothing.
+//!
+//! `tracing-appender` does the same, but prints when it cannot flush at the end, and would hang there.
+
+use super::repeats::{RepeatFilter, Repeats};
+use std::io::{self, Write};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tertulia_base::limits::{LOG_REPEAT_TIME, LOG_WAITING_BYTES_MAX};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
+
+/// How long the end of the process waits for the reader of the last lines.
+const FLUSH_TIME: Duration = Duration::from_secs(1);
+/// How often the counts of repeated lines are looked at.
+const REPEATS_PERIOD: Duration = Duration::from_secs(1);
+
+static QUEUE: LogQueue =
+    LogQueue { backlog: Mutex::new(LogBacklog::EMPTY), changed: Condvar::new() };
+static REPEATS: Repeats = Repeats::new();
+
+/// How log lines look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lines {
+    /// For people.
+    Text,
+    /// For machines: one JSON object a line.
+    Json,
+}
+
+/// The log cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    /// The directives are not what [`EnvFilter`] reads.
+    #[error("`{directives}` says no log level: {source}")]
+    Directives {
+        /// As given.
+        directives: String,
+        /// What is wrong with them.
+        source: tracing_subscriber::filter::ParseError,
+    },
+    /// The process has a log already.
+    #[error(transparent)]
+    Twice(#[from] TryInitError),
+    /// The operating system starts no thread.
+    #[error("no thread for the log: {0}")]
+    Thread(#[from] io::Error),
+}
+
+/// Sends log lines, and what panics say, to standard error. `directives` is a level or like
+/// `info,tertulia_api=debug`. The process has to call [`end_log`] before it ends.
+///
+/// # Errors
+/// [`LogError`].
+pub fn init_log(lines: Lines, directives: &str) -> Result<(), LogError> {
+    let wrong = |source| LogError::Directives { directives: directives.to_owned(), source };
+    // The later directive wins. `tungstenite` traces every frame of a WebSocket, tokens included.
+    let secretive = "tungstenite=info";
+    let filter = EnvFilter::try_new(format!("{directives},{secretive}")).map_err(wrong)?;
+    let registry = tracing_subscriber::registry().with(filter).with(RepeatFilter(&REPEATS));
+    let layer = tracing_subscriber::fmt::layer().with_writer(|| &QUEUE);
+    match lines {
+        Lines::Text => registry.with(layer.with_ansi(false)).try_init()?,
+        Lines::Json => registry.with(layer.json().flatten_event(true)).try_init()?,
+    }
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the log outlives the runtime, and no simulation has one"
+    )]
+    std::thread::Builder::new().name("log".to_owned()).spawn(write_lines)?;
+    QUEUE.backlog().has_writer = true;
+    std::panic::set_hook(Box::new(|panic| {
+        QUEUE.push(format!("{panic}\n{}\n", std::backtrace::Backtrace::capture()).as_bytes());
+        // The process ends with that thread. Other panics are caught, and their threads have work to do.
+        if std::thread::current().name() == Some("main") {
+            QUEUE.flush_within(FLUSH_TIME);
+        }
+    }));
+    Ok(())
+}
+
+/// Writes what is left of the log to standard error, and then `last_words`. If there is a log, this takes a second at
+/// most.
+pub fn end_log(last_words: &str) {
+    if !QUEUE.backlog().has_writer {
+        let _ = io::stderr().write_all(last_words.as_bytes());
+        return;
+    }
+    REPEATS.report(Duration::ZERO);
+    QUEUE.push(last_words.as_bytes());
+    QUEUE.flush_within(FLUSH_TIME);
+}
+
+/// The thread of the log.
+fn write_lines() {
+    let mut looked_at = tokio::time::Instant::now();
+    loop {
+        let lines = QUEUE.take();
+        let is_written = !lines.is_empty() && io::stderr().write_all(&lines).is_ok();
+        let mut backlog = QUEUE.backlog();
+        if !is_written {
+            backlog.count_dropped(&lines);
+        }
+        // Only after a write that went well: else the report of a failed write would fail, again and again.
+        let dropped = if is_written { std::mem::take(&mut backlog.dropped) } else { 0 };
+        backlog.is_writing = false;
+        drop(backlog);
+        QUEUE.changed.notify_all();
+        if dropped > 0 {
+            tracing::warn!(
+                dropped,
+                "lines of this log are missing: standard error did not take them"
+            );
+        }
+        if looked_at.elapsed() >= REPEATS_PERIOD {
+            looked_at = tokio::time::Instant::now();
+            REPEATS.report(LOG_REPEAT_TIME);
+        }
+    }
+}
+
+/// The lines that wait for the log's thread.
+struct LogQueue {
+    backlog: Mutex<LogBacklog>,
+    /// Notified when the first line comes, and when the lines that were taken are written.
+    changed: Condvar,
+}
+
+struct LogBacklog {
+    /// Whole lines, at most [`LOG_WAITING_BYTES_MAX`].
+    lines: Vec<u8>,
+    /// Lines that were dropped since the log last said so.
+    dropped: u64,
+    has_writer: bool,
+    is_writing: bool,
+}
+
+impl LogBacklog {
+    const EMPTY: Self =
+        Self { lines: Vec::new(), dropped: 0, has_writer: false, is_writing: false };
+
+    fn count_dropped(&mut self, lines: &[u8]) {
+        let count = lines.iter().filter(|byte| **byte == b'\n').count() as u64;
+        self.dropped += count;
+        metrics::counter!("tertulia_log_lines_dropped_total").increment(count);
+    }
+}
+
+impl LogQueue {
+    fn backlog(&self) -> MutexGuard<'_, LogBacklog> {
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&self, line: &[u8]) {
+        let mut backlog = self.backlog();
+        if backlog.lines.len() + line.len() > LOG_WAITING_BYTES_MAX {
+            return backlog.count_dropped(line);
+        }
+        if backlog.lines.is_empty() {
+            self.changed.notify_all();
+        }
+        backlog.lines.extend_from_slice(line);
+    }
+
+    /// Takes the lines that wait; none if none comes within [`REPEATS_PERIOD`].
+    fn take(&self) -> Vec<u8> {
+        let waited = self
+            .changed
+            .wait_timeout_while(self.backlog(), REPEATS_PERIOD, |it| it.lines.is_empty());
+        let (mut backlog, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        backlog.is_writing = true;
+        std::mem::take(&mut backlog.lines)
+    }
+
+    fn flush_within(&self, time: Duration) {
+        drop(
+            self.changed.wait_timeout_while(self.backlog(), time, |it| {
+                it.is_writing || !it.lines.is_empty()
+            }),
+        );
+    }
+}
+
+/// The subscriber writes each line in one piece.
+impl Write for &LogQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.push(line);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,428 @@
+//! The set of dots a replica has seen of a stream. It *is* the tombstone: what is in the context
+//! and has no payload was settled (or is a hole, which is repaired) [R12, R13].
+//!
+//! Each start of a node begins a new origin. An origin can be *over*, together with all earlier starts of its
+//! node (of copies: by the same link and hop). Then all their numbers count as seen, whether they were drawn
+//! or not, and one entry stands for all of them [F16].
+
+use super::dot::{Dot, KeyedId, Origin};
+use super::interval_set::IntervalSet;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::{Boot, NodeId};
+
+/// Dots by origin. Merging is union.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DotSet {
+    /// Numbers of minted and derived dots; no set is empty. An origin that is over has [`IntervalSet::all`],
+    /// which also covers the earlier starts: they have no entry.
+    #[serde(deserialize_with = "canonical")]
+    numbered: BTreeMap<Origin, IntervalSet>,
+    keyed: BTreeSet<KeyedId>,
+}
+
+impl DotSet {
+    /// The empty set.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds a dot; returns whether it was new.
+    pub fn insert(&mut self, dot: Dot) -> bool {
+        match (dot.origin(), dot) {
+            // No message has the number 0.
+            (Some((origin, seq)), _) if seq == 0 || self.is_over(origin) => false,
+            (Some((origin, seq)), _) => self.numbered.entry(origin).or_default().insert(seq),
+            (None, Dot::Keyed(id)) => self.keyed.insert(id),
+            (None, _) => false,
+        }
+    }
+
+    /// Takes a dot out; returns whether it was there. Contexts never shrink: this is for sets of
+    /// dots that are present.
+    pub fn remove(&mut self, dot: Dot) -> bool {
+        match (dot.origin(), dot) {
+            (Some((origin, seq)), _) => {
+                let Some(set) = self.numbered.get_mut(&origin) else { return false };
+                let was = set.remove(seq);
+                if set.is_empty() {
+                    self.numbered.remove(&origin);
+                }
+                was
+            }
+            (None, Dot::Keyed(id)) => self.keyed.remove(&id),
+            (None, _) => false,
+        }
+    }
+
+    /// Whether the dot is in the set.
+    #[must_use]
+    pub fn contains(&self, dot: Dot) -> bool {
+        match (dot.origin(), dot) {
+            (Some((origin, seq)), _) => {
+                self.numbered.get(&origin).is_some_and(|set| set.contains(seq))
+                    || self.is_over(origin)
+            }
+            (None, Dot::Keyed(id)) => self.keyed.contains(&id),
+            (None, _) => false,
+        }
+    }
+
+    /// All origins of numbered dots that are not over.
+    pub fn origins(&self) -> impl Iterator<Item = Origin> + '_ {
+        self.numbered.iter().filter(|(_, set)| !set.is_all()).map(|(origin, _)| *origin)
+    }
+
+    /// Marks an origin as over, and with it every earlier start of its node with the same `route`.
+    pub fn end(&mut self, origin: Origin) {
+        if self.is_over(origin) {
+            return;
+        }
+        let earlier: Vec<Origin> = self.lives(origin).map(|(life, _)| *life).collect();
+        for life in earlier {
+            self.numbered.remove(&life);
+        }
+        self.numbered.insert(origin, IntervalSet::all());
+    }
+
+    /// Whether any origin is over.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.numbered.values().any(IntervalSet::is_all)
+    }
+
+    /// Whether an origin is over.
+    #[must_use]
+    pub fn is_over(&self, origin: Origin) -> bool {
+        self.ended(origin).is_some_and(|ended| ended.boot >= origin.boot)
+    }
+
+    /// The last start that is over, of an origin's node with its `route`.
+    fn ended(&self, origin: Origin) -> Option<Origin> {
+        // The starts before it have no entry.
+        let (first, set) = self.lives(Origin { boot: Boot(u64::MAX), ..origin }).next()?;
+        set.is_all().then_some(*first)
+    }
+
+    /// The starts of an origin's node with its `route`, up to that origin.
+    fn lives(&self, last: Origin) -> impl Iterator<Item = (&Origin, &IntervalSet)> {
+        self.numbered.range(Origin { boot: Boot(0), ..last }..=last)
+    }
+
+    /// The numbers of an origin from 1 to `up_to` that are not in the set, as intervals, rising.
+    pub fn gaps(&self, origin: Origin, up_to: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+        static NONE: IntervalSet = IntervalSet::new();
+        let up_to = if self.is_over(origin) { 0 } else { up_to };
+        self.numbered.get(&origin).unwrap_or(&NONE).gaps(up_to)
+    }
+
+    /// Whether all numbers of an origin from `first` to `last` are in the set.
+    #[must_use]
+    pub fn has_range(&self, origin: Origin, first: u64, last: u64) -> bool {
+        let holds = |(f, l): (u64, u64)| f <= first && last <= l;
+        self.numbered.get(&origin).is_some_and(|set| set.intervals().any(holds))
+            || self.is_over(origin)
+    }
+
+    /// Takes out all numbers of an origin.
+    pub fn remove_origin(&mut self, origin: Origin) {
+        self.numbered.remove(&origin);
+    }
+
+    /// Adds the numbers of an origin from `first` to `last`, both included.
+    pub fn insert_range(&mut self, origin: Origin, first: u64, last: u64) {
+        if first <= last && !self.is_over(origin) {
+            self.numbered.entry(origin).or_default().insert_range(first, last);
+        }
+    }
+
+    /// The smallest number of an origin in the set.
+    #[must_use]
+    pub fn low(&self, origin: Origin) -> Option<u64> {
+        self.numbered.get(&origin)?.intervals().next().map(|(first, _)| first)
+    }
+
+    /// The greatest minted number of a node's boot; 0 when it has none, or is over.
+    #[must_use]
+    pub fn high(&self, node: NodeId, boot: Boot) -> u64 {
+        let set = self.numbered.get(&Origin { route: None, node, boot });
+        set.filter(|set| !set.is_all()).and_then(IntervalSet::max).unwrap_or(0)
+    }
+
+    /// The highest boot seen of a node [R17: Stores from a lower one are refused].
+    #[must_use]
+    pub fn highest_boot(&self, node: NodeId) -> Option<Boot> {
+        let origin = |boot| Origin { route: None, node, boot: Boot(boot) };
+        let of_node = origin(0)..=origin(u64::MAX);
+        self.numbered.range(of_node).next_back().map(|(origin, _)| origin.boot)
+    }
+
+    /// All dots but those of origins that are over: it is not known how many were drawn there.
+    pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
+        let numbered =
+            self.numbered.iter().filter(|(_, set)| !set.is_all()).flat_map(|(origin, set)| {
+                let Origin { route, node, boot } = *origin;
+                set.intervals().flat_map(|(first, last)| first..=last).map(move |seq| match route {
+                    None => Dot::Minted { node, boot, seq },
+                    Some((link, hop)) => Dot::Derived { link, hop, node, boot, seq },
+                })
+            });
+        numbered.chain(self.keyed.iter().map(|id| Dot::Keyed(*id)))
+    }
+
+    /// The number of dots, without those of origins that are over.
+    #[must_use]
+    pub fn len(&self) -> u64 {
+        self.numbered.values().map(count).sum::<u64>() + self.keyed.len() as u64
+    }
+
+    /// Whether there is none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.numbered.is_empty() && self.keyed.is_empty()
+    }
+
+    /// Takes out every dot that is in the other set; returns how many. An origin that is over stays whole,
+    /// unless it is over in the other set too.
+    pub fn subtract(&mut self, other: &Self) -> u64 {
+        let mut taken = 0;
+        for (origin, set) in &other.numbered {
+            if set.is_all() {
+                let over: Vec<Origin> = self.lives(*origin).map(|(life, _)| *life).collect();
+                for life in over {
+                    taken += self.numbered.remove(&life).as_ref().map_or(0, count);
+                }
+            } else if let Some(own) = self.numbered.get_mut(origin).filter(|own| !own.is_all()) {
+                taken += own.subtract(set);
+                if own.is_empty() {
+                    self.numbered.remove(origin);
+                }
+            }
+        }
+        for id in &other.keyed {
+            taken += u64::from(self.keyed.remove(id));
+        }
+        taken
+    }
+
+    /// The union: commutative, associative, idempotent.
+    pub fn merge(&mut self, other: &Self) {
+        for (origin, set) in &other.numbered {
+            if set.is_all() {
+                self.end(*origin);
+            } else if !self.is_over(*origin) {
+                self.numbered.entry(*origin).or_default().merge(set);
+            }
+        }
+        self.keyed.extend(other.keyed.iter().copied());
+    }
+
+    /// The dots that are in both.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        let mut both = Self::new();
+        for (origin, set) in &self.numbered {
+            let met = match other.ended(*origin) {
+                // In both sets the starts up to the earlier one are over.
+                Some(theirs) if set.is_all() && theirs < *origin => {
+                    both.numbered.insert(theirs, IntervalSet::all());
+                    continue;
+                }
+                Some(theirs) if theirs >= *origin => set.clone(),
+                _ if set.is_all() => continue,
+                _ => {
+                    other.numbered.get(origin).map_or(IntervalSet::new(), |it| set.intersection(it))
+                }
+            };
+            if !met.is_empty() {
+                both.numbered.insert(*origin, met);
+            }
+        }
+        // What the other set has of origins that are over in this one.
+        let covered =
+            |(origin, set): &(&Origin, &IntervalSet)| !set.is_all() && self.is_over(**origin);
+        let covered = other.numbered.iter().filter(covered);
+        both.numbered.extend(covered.map(|(origin, set)| (*origin, set.clone())));
+        both.keyed = self.keyed.intersection(&other.keyed).copied().collect();
+        both
+    }
+
+    /// The set without its keyed dots.
+    #[must_use]
+    pub fn numbered(&self) -> Self {
+        Self { numbered: self.numbered.clone(), keyed: BTreeSet::new() }
+    }
+
+    /// The ids of the keyed dots.
+    pub fn keyed(&self) -> impl Iterator<Item = KeyedId> + '_ {
+        self.keyed.iter().copied()
+    }
+}
+
+fn count(set: &IntervalSet) -> u64 {
+    if set.is_all() { 0 } else { set.len() }
+}
+
+/// Reads the numbered dots. Only the canonical form is accepted, because equal sets must have equal digests.
+fn canonical<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<BTreeMap<Origin, IntervalSet>, D::Error> {
+    let numbered = BTreeMap::<Origin, IntervalSet>::deserialize(from)?;
+    let mut before: Option<Origin> = None;
+    for (origin, set) in &numbered {
+        let is_first = before.is_none_or(|it| (it.route, it.node) != (origin.route, origin.node));
+        if set.is_empty() || (set.contains(0) && !(set.is_all() && is_first)) {
+            return Err(D::Error::custom("an origin has no number, or 0, or is over twice"));
+        }
+        before = Some(*origin);
+    }
+    Ok(numbered)
+}
+
+impl FromIterator<Dot> for DotSet {
+    fn from_iter<I: IntoIterator<Item = Dot>>(dots: I) -> Self {
+        let mut set = Self::new();
+        for dot in dots {
+            set.insert(dot);
+        }
+        set
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use proptest::prelude::*;
+    use tertulia_base::ids::LinkId;
+    use tertulia_base::sizes::pin;
+
+    #[test]
+    fn what_a_replica_says_it_has_seen_is_small() {
+        let bytes = |set: &DotSet| postcard::to_stdvec(set).unwrap().len();
+        let origin = |boot| Origin { route: None, node: NodeId(u64::MAX), boot: Boot(boot) };
+        let mut set = DotSet::new();
+        set.insert_range(origin(12), 1, 1_000_000);
+        let one = bytes(&set);
+        pin("a million messages of one life", one, 18);
+        set.insert_range(origin(12), 1_000_002, 2_000_000);
+        pin("one more interval", bytes(&set) - one, 6);
+        let two = bytes(&set);
+        set.end(origin(13));
+        assert!(bytes(&set) <= two + 8, "lives that are over: {}", bytes(&set));
+    }
+
+    fn dot(n: u64) -> Dot {
+        let minted = Dot::Minted { node: NodeId(n % 3), boot: Boot(n % 2), seq: n / 6 + 1 };
+        match n % 5 {
+            0 => Dot::Keyed(KeyedId([u8::try_from(n).unwrap(); 16])),
+            1 => minted.copied_by(LinkId([1; 16]), 1, &[0; 32]),
+            _ => minted,
+        }
+    }
+
+    /// Numbers below 90 are dots, those from 90 on are origins that are over.
+    fn set(of: &[u64]) -> DotSet {
+        let mut set = DotSet::new();
+        for n in of {
+            match n.checked_sub(90) {
+                None => _ = set.insert(dot(*n)),
+                Some(n) => {
+                    let route = (n % 4 == 0).then_some((LinkId([1; 16]), 1));
+                    set.end(Origin { route, node: NodeId(n % 3), boot: Boot(n / 3 % 2) });
+                }
+            }
+        }
+        set
+    }
+
+    proptest! {
+        #[test]
+        fn union_is_a_join(a in prop::collection::vec(0..102u64, 0..40),
+                           b in prop::collection::vec(0..102u64, 0..40),
+                           c in prop::collection::vec(0..102u64, 0..40)) {
+            let join = |x: &DotSet, y: &DotSet| { let mut x = x.clone(); x.merge(y); x };
+            let (a, b, c) = (set(&a), set(&b), set(&c));
+            prop_assert_eq!(join(&a, &b), join(&b, &a));
+            prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
+            prop_assert_eq!(join(&a, &a), a.clone());
+            for n in 0..90 {
+                let has = a.contains(dot(n)) || b.contains(dot(n));
+                prop_assert_eq!(join(&a, &b).contains(dot(n)), has);
+            }
+        }
+
+        #[test]
+        fn an_intersection_is_what_both_have(a in prop::collection::vec(0..102u64, 0..60),
+                                             b in prop::collection::vec(0..102u64, 0..60)) {
+            let (a, b) = (set(&a), set(&b));
+            let both = a.intersection(&b);
+            prop_assert_eq!(&both, &b.intersection(&a));
+            for n in 0..90 {
+                let has = a.contains(dot(n)) && b.contains(dot(n));
+                prop_assert_eq!(both.contains(dot(n)), has);
+            }
+        }
+
+        #[test]
+        fn subtracting_takes_exactly_what_both_have(a in prop::collection::vec(0..90u64, 0..60),
+                                                    b in prop::collection::vec(0..102u64, 0..60)) {
+            let (before, other) = (set(&a), set(&b));
+            let mut left = before.clone();
+            let taken = left.subtract(&other);
+            for n in 0..90 {
+                prop_assert_eq!(left.contains(dot(n)),
+                    before.contains(dot(n)) && !other.contains(dot(n)));
+            }
+            prop_assert_eq!(taken, before.len() - left.len());
+        }
+
+        /// An origin that is over is news only to a set that does not know it.
+        #[test]
+        fn a_set_finds_no_news_in_dots_that_it_contains(a in prop::collection::vec(0..102u64, 0..60),
+                                         b in prop::collection::vec(0..102u64, 0..60)) {
+            let (a, b) = (set(&a), set(&b));
+            let mut all = a.clone();
+            all.merge(&b);
+            let mut news = a;
+            news.subtract(&all);
+            prop_assert!(news.is_empty());
+        }
+
+        #[test]
+        fn its_bytes_are_canonical(v in prop::collection::vec(0..102u64, 0..40)) {
+            let forward = set(&v);
+            let backward = set(&v.iter().rev().copied().collect::<Vec<_>>());
+            let bytes = |s: &DotSet| postcard::to_stdvec(s).unwrap();
+            prop_assert_eq!(bytes(&forward), bytes(&backward));
+            let back: DotSet = postcard::from_bytes(&bytes(&forward)).unwrap();
+            prop_assert_eq!(back, forward);
+        }
+    }
+
+    #[test]
+    fn an_origin_has_a_high_water_mark_per_boot() {
+        let mut set = DotSet::new();
+        set.insert(Dot::Minted { node: NodeId(1), boot: Boot(4), seq: 9 });
+        set.insert(Dot::Minted { node: NodeId(1), boot: Boot(5), seq: 2 });
+        assert_eq!(set.high(NodeId(1), Boot(4)), 9);
+        assert_eq!(set.high(NodeId(1), Boot(6)), 0);
+        assert_eq!(set.highest_boot(NodeId(1)), Some(Boot(5)));
+        assert_eq!(set.highest_boot(NodeId(2)), None);
+    }
+
+    #[test]
+    fn f16_one_entry_stands_for_all_lives_that_are_over() {
+        let origin = |boot| Origin { route: None, node: NodeId(1), boot: Boot(boot) };
+        let mut set = DotSet::new();
+        (1..100).for_each(|boot| set.insert_range(origin(boot), 1, boot));
+        set.end(origin(98));
+        assert_eq!(set.origins().collect::<Vec<_>>(), [origin(99)]);
+        assert_eq!((set.len(), set.numbered.len()), (99, 2));
+        assert!(!set.insert(Dot::Minted { node: NodeId(1), boot: Boot(7), seq: 1_000 }));
+        assert!(set.insert(Dot::Minted { node: NodeId(1), boot: Boot(100), seq: 1 }));
+        assert!(postcard::to_stdvec(&set).unwrap().len() < 40);
+    }
+}

@@ -1,0 +1,14 @@
+//! Which node replicates what.
+//!
+//! Knows: members, versions of the layout, slots, the placement of streams, how a cluster agrees on the first
+//! version. Pure.
+//! Must not know: which nodes seem alive (`membership`), how a layout is decided (`metadata`).
+//! Way in: `protocol` and above. Way out: `base`.
+
+pub mod birth;
+pub mod changes;
+pub mod members;
+pub mod placement;
+pub mod seats;
+pub mod starts;
+pub mod view;

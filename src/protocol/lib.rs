@@ -1,0 +1,21 @@
+//! The replication protocol as pure functions: quorums, leases, streams and metadata records, together with the
+//! CRDTs ([`crdt`]), the cluster layout ([`layout`]) and the stored form of a message ([`message`]).
+//!
+//! It must not know about disks, sockets, clocks or tasks. Time comes in as a number and changes go out as values,
+//! so every rule can be tested on its own and model-checked.
+//!
+//! The replication and metadata crates pass a request and the current state to a function here, then persist the
+//! changes that it returns. Ids such as `[R20]`, `[F4]` and `[H6]` refer to entries in `docs/protocol.md`.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod crdt;
+pub mod filter;
+pub mod layout;
+pub mod lease;
+pub mod message;
+pub mod op;
+pub mod quorum;
+pub mod record;
+pub mod register;
+pub mod stream;

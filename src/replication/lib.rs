@@ -1,0 +1,56 @@
+//! Replication of messages: quorum writes, leases, repair and background maintenance.
+//!
+//! It must not know about users, permissions, names or HTTP. It only reads the metadata catalog.
+//!
+//! Every operation takes the same path, even with a single replica. The broker calls [`operations`], which sends
+//! the request to all replicas through [`quorum::coordinator`]. Each [`replica`] decides by the rules of the protocol
+//! crate and commits to its store, and the coordinator counts the votes.
+//!
+//! Each module uses only those listed before it:
+//!
+//! - [`replica`]: this node's copy of each stream. It decides under a lock and replies after the fsync.
+//! - [`quorum`]: calls the replicas of a stream, counts their votes, and picks the node that runs an operation.
+//! - [`repair`]: compares streams with other replicas and pulls what is missing (anti-entropy).
+//! - [`operations`]: client operations: send, receive, settle, browse, purge, subscribe.
+//! - [`maintenance`]: background work: expiry, dead letters, links, expired keys, orphaned leases.
+//! - [`server`]: handles calls from other nodes.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod maintenance;
+pub mod operations;
+pub mod quorum;
+pub mod repair;
+pub mod replica;
+pub mod server;
+
+use maintenance::Maintenance;
+use operations::Operations;
+use quorum::coordinator::{Coordinator, CoordinatorParts};
+use repair::Repairer;
+use std::sync::Arc;
+
+/// A node's part in the replication of streams.
+#[derive(Clone)]
+pub struct Replication {
+    /// Asks replicas and counts their answers.
+    pub coordinator: Arc<Coordinator>,
+    /// Pulls from other replicas what this one lacks.
+    pub repairer: Arc<Repairer>,
+    /// Runs what clients ask for.
+    pub operations: Arc<Operations>,
+    /// Does the background work on messages.
+    pub maintenance: Arc<Maintenance>,
+}
+
+impl Replication {
+    /// Builds each module on those below it.
+    #[must_use]
+    pub fn new(parts: CoordinatorParts) -> Self {
+        let coordinator = Coordinator::new(parts);
+        let repairer = Repairer::new(&coordinator);
+        let operations = Operations::new(&coordinator, &repairer);
+        let maintenance = Maintenance::new(&operations, &repairer);
+        Self { coordinator, repairer, operations, maintenance }
+    }
+}

@@ -1,0 +1,88 @@
+//! The hosts for which the cluster's own certificate authority may speak.
+
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// The names and networks of a machine's loopback, which are always among them.
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.0/8", "::1/128"];
+
+/// `http.certificate_names`, with the loopback's. Sets, so that the order in the setting does not matter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateNames {
+    /// DNS names in lower case; each stands also for all names below it.
+    pub domains: BTreeSet<String>,
+    /// Networks, without host bits.
+    pub networks: BTreeSet<IpNet>,
+}
+
+impl Default for CertificateNames {
+    fn default() -> Self {
+        Self::parse([]).expect("the loopback's names are valid")
+    }
+}
+
+impl CertificateNames {
+    /// Reads DNS names, IP addresses and networks.
+    ///
+    /// # Errors
+    /// The first text that is none of these.
+    pub fn parse<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<Self, &'a str> {
+        let mut names = Self { domains: BTreeSet::new(), networks: BTreeSet::new() };
+        for text in texts.into_iter().chain(LOOPBACK) {
+            match text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)) {
+                Ok(network) => names.networks.insert(network.trunc()),
+                Err(_) if is_host_name(text) => names.domains.insert(text.to_ascii_lowercase()),
+                Err(_) => return Err(text),
+            };
+        }
+        Ok(names)
+    }
+
+    /// Whether a DNS name or an IP address is among them.
+    #[must_use]
+    pub fn has(&self, host: &str) -> bool {
+        if let Ok(address) = host.parse::<IpAddr>() {
+            return self.networks.iter().any(|network| network.contains(&address));
+        }
+        let host = host.to_ascii_lowercase();
+        let is_below = |rest: &str| rest.is_empty() || rest.ends_with('.');
+        self.domains.iter().any(|domain| host.strip_suffix(domain).is_some_and(is_below))
+    }
+}
+
+/// Whether `text` is a valid DNS host name (RFC 1123).
+#[must_use]
+pub fn is_host_name(text: &str) -> bool {
+    let label = |l: &str| {
+        !l.is_empty()
+            && l.len() <= 63
+            && !l.starts_with('-')
+            && !l.ends_with('-')
+            && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+    };
+    // A last label of digits alone would be a misspelt address.
+    let digits = |l: &str| l.bytes().all(|b| b.is_ascii_digit());
+    text.len() <= 253
+        && text.split('.').all(label)
+        && !text.split('.').next_back().is_some_and(digits)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_domain_has_the_names_below_it_and_no_others() {
+        let names = CertificateNames::parse(["Example.com", "10.0.0.7/24"]).unwrap();
+        for host in ["example.com", "a.b.EXAMPLE.com", "10.0.0.1", "localhost", "127.0.0.9", "::1"]
+        {
+            assert!(names.has(host), "{host}");
+        }
+        for host in ["badexample.com", "example.com.evil.test", "com", "10.0.1.1", "::2"] {
+            assert!(!names.has(host), "{host}");
+        }
+        assert_eq!(CertificateNames::parse(["*.example.com"]), Err("*.example.com"));
+    }
+}

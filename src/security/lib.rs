@@ -1,0 +1,32 @@
+//! Cryptography: key derivation, encryption at rest, password hashing, tokens, receipts and certificates.
+//!
+//! It must not know about permissions, storage, HTTP or the network. It verifies that a credential is authentic,
+//! never what the credential allows.
+//!
+//! At startup a node parses the [`ClusterSecret`] and derives all [`Keys`] from it with HKDF-SHA256 [F6]. Requests
+//! then use [`Passwords`], [`Token`], [`seal_message`] and [`ReceiptSealer`].
+//!
+//! Two rules hold throughout. A long-lived key never encrypts data itself: it derives subkeys that each encrypt a
+//! bounded amount [F7]. Secrets are zeroed on drop and do not implement `Debug`.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod certificate_names;
+mod ciphers;
+pub mod datagrams;
+pub mod keys;
+pub mod passwords;
+pub mod receipts;
+pub mod sealing;
+pub mod tls;
+pub mod tokens;
+
+pub use certificate_names::{CertificateNames, is_host_name};
+pub use datagrams::{DATAGRAM_SEAL_BYTES, DatagramSealer, DatagramSender};
+pub use keys::{ClusterSecret, DataKey, Keys, SecretError};
+pub use passwords::{HashersBusy, Passwords};
+pub use receipts::ReceiptSealer;
+pub use sealing::{Sealed, content_mac, open_message, seal_message};
+pub use tls::peers::{PeerTls, node_of};
+pub use tls::{Certificate, ClientCa, Issued, ShownCertificate, TlsError, server_config};
+pub use tokens::{Token, TokenKind};

@@ -1,0 +1,510 @@
+//! The storage engine that holds all of a node's data: rows by table and key, written in atomic batches, with
+//! checksums and free-space accounting.
+//!
+//! It must not know what a row means. It is the only crate that uses redb.
+//!
+//! A writer calls [`Store::admit`], then [`Store::submit`]. The commit becomes one record in the journal. Its rows
+//! stay in the memtable until a background checkpoint moves them into redb; payloads stay in the journal. Readers
+//! call [`Store::get`] and [`Store::scan`].
+//!
+//! A resolved [`Ticket`] means that its rows are durable, along with everything submitted earlier. A submission is
+//! stored completely or not at all, and a read never returns a value other than the one written. The store does not
+//! detect a page that is intact but stale (a disk that lost an acknowledged write). After an error, it is unknown
+//! whether the last batch was stored.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod ballast;
+mod checkpoint;
+mod codec;
+mod database;
+mod disk;
+mod journal;
+mod memtable;
+mod mirror;
+mod opening;
+mod queue;
+mod record;
+mod schema;
+mod search;
+mod space;
+#[cfg(any(test, feature = "checks"))]
+mod testing;
+mod writer;
+
+pub use ballast::is_lack_of_room;
+pub use codec::Row;
+pub use disk::{FileDisk, LockedOrIo};
+pub use queue::{Flush, Ticket};
+pub use space::{Admission, NoRoom, WriteClass};
+#[cfg(any(test, feature = "checks"))]
+pub use testing::{scratch, scratch_at, small};
+
+use checkpoint::Checkpointer;
+use database::Rows;
+use mirror::RowCopy;
+use queue::QueueSender;
+use space::Space;
+use std::io;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tertulia_base::seams::{Disk, Spawn};
+use thiserror::Error;
+use tokio::sync::{oneshot, watch};
+use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
+
+/// The settings `store.…`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreSettings {
+    /// `store.cache_bytes`: bytes of the page cache, at least 1 MiB.
+    pub cache_bytes: usize,
+    /// `store.segment_bytes`: bytes of one segment of the journal, 1 to 64 MiB. A store keeps the size that it was
+    /// made with.
+    pub segment_bytes: u64,
+    /// `store.reserve_bytes`: bytes of free disk below which sends are refused, at least 32 MiB.
+    pub reserve_bytes: u64,
+}
+
+/// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Table {
+    /// The node's own facts and the layout, each stored twice. `schema` names the keys that are the store's.
+    Node,
+    /// Metadata records.
+    Records,
+    /// Facts of streams.
+    Streams,
+    /// Messages.
+    Messages,
+    /// Which messages are there and how many bytes each has, many to a row.
+    Sizes,
+    /// Granted leases.
+    Grants,
+    /// Delivery attempts.
+    Attempts,
+    /// Messages that a reader of a topic is not done with.
+    Open,
+    /// Times and groups of messages.
+    Marks,
+    /// Keyed messages that are remembered.
+    Identities,
+    /// Promises and acceptances of this node as an acceptor of records.
+    Acceptors,
+}
+
+impl Table {
+    const ALL: [Self; 11] = [
+        Self::Node,
+        Self::Records,
+        Self::Streams,
+        Self::Messages,
+        Self::Sizes,
+        Self::Grants,
+        Self::Attempts,
+        Self::Open,
+        Self::Marks,
+        Self::Identities,
+        Self::Acceptors,
+    ];
+
+    /// Its number in the journal.
+    const fn number(self) -> u8 {
+        self as u8
+    }
+
+    /// Its name in the file.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Records => "records",
+            Self::Streams => "streams",
+            Self::Messages => "messages",
+            Self::Sizes => "sizes",
+            Self::Grants => "grants",
+            Self::Attempts => "attempts",
+            Self::Open => "open",
+            Self::Marks => "marks",
+            Self::Identities => "identities",
+            Self::Acceptors => "acceptors",
+        }
+    }
+}
+
+/// One change of one row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowOp {
+    /// Writes the row, over an old one if there is one.
+    Put {
+        /// The table.
+        table: Table,
+        /// The row's key.
+        key: Vec<u8>,
+        /// The format of `bytes`.
+        tag: u8,
+        /// The row's contents.
+        bytes: Vec<u8>,
+    },
+    /// Removes the row if it is there.
+    Delete {
+        /// The table.
+        table: Table,
+        /// The row's key.
+        key: Vec<u8>,
+    },
+}
+
+impl RowOp {
+    /// Its size in bytes, for [`Store::admit`].
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Put { key, bytes, .. } => codec::HEADER_BYTES + key.len() + bytes.len(),
+            Self::Delete { key, .. } => key.len(),
+        }
+    }
+}
+
+/// The write after which the store counts as complete again: [`OpenStore::has_lost`] is false.
+#[must_use]
+pub fn complete() -> RowOp {
+    RowOp::Delete { table: Table::Node, key: schema::LOST_KEY.to_vec() }
+}
+
+/// Makes the row that every commit carries, from the commit's number.
+pub type Stamper = Arc<dyn Fn(u64) -> RowOp + Send + Sync>;
+
+/// How a store writes.
+#[derive(Clone)]
+pub struct StoreOptions {
+    /// Bytes of the disk that growth leaves free (`limits::DISK_RESERVE_BYTES`).
+    pub reserve_bytes: u64,
+    /// One row added to every commit; it wins over a submitted row of the same key.
+    pub stamp: Stamper,
+}
+
+/// A row that is not what was put there. What it covers is unknown; it is neither a value nor an
+/// absence.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("a row of table {} is corrupt", table.name())]
+pub struct Corrupt {
+    /// Its table.
+    pub table: Table,
+    /// The key asked for, or the one found (which may be what is wrong).
+    pub key: Vec<u8>,
+}
+
+/// Why nothing could be read.
+#[derive(Debug, Error)]
+pub enum ReadError {
+    /// The row, or one next to where it would be, is corrupt.
+    #[error(transparent)]
+    Corrupt(#[from] Corrupt),
+    /// More than one row is damaged.
+    #[error("table {} is damaged: {why}", table.name())]
+    Damaged {
+        /// The table being read.
+        table: Table,
+        /// What was seen.
+        why: String,
+    },
+    /// The disk failed.
+    #[error("the disk failed to read: {0}")]
+    Disk(#[from] io::Error),
+    /// The store was closed.
+    #[error("the store is closed")]
+    Closed,
+}
+
+/// Why a store cannot be opened.
+#[derive(Debug, Error)]
+pub enum OpenError {
+    /// A later version of the program wrote it.
+    #[error("the store has schema {found}, newer than {known}; start the version that wrote it")]
+    NewerSchema {
+        /// The schema of the file.
+        found: u32,
+        /// The newest this program knows.
+        known: u32,
+    },
+    /// It is no store.
+    #[error("this is no store of Tertulia ({0}); set the data directory to the right one")]
+    NotAStore(String),
+    /// Its two files do not belong together.
+    #[error("the store is incomplete: {0}; put its whole folder back, or move that away")]
+    Incomplete(&'static str),
+    /// It is a store whose insides are broken.
+    #[error(
+        "the store is damaged ({0}); restore a copy, or move it away and start with an empty one"
+    )]
+    Damaged(String),
+    /// The disk failed.
+    #[error("the disk failed: {0}; read the kernel's log, and mount the file system anew")]
+    Disk(#[from] io::Error),
+}
+
+/// The store stopped before this was known to be durable: it may or may not be stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("the store is closed")]
+pub struct StoreClosed;
+
+/// A key and its row, or that it is corrupt.
+pub type ScannedRow = (Vec<u8>, Result<Row, Corrupt>);
+
+/// A key and how many bytes its row has, if it is sound.
+pub type ScannedKey = (Vec<u8>, Option<usize>);
+
+/// A store that is open and not yet written to: what its caller needs to go on is read from it
+/// first (among it the stamp row, which carries the last commit's number).
+pub struct OpenStore {
+    rows: Rows,
+    checkpointer: Checkpointer,
+}
+
+impl OpenStore {
+    /// As [`Store::get`].
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
+        self.rows.get(table, key)
+    }
+
+    /// As [`Store::scan`].
+    ///
+    /// # Errors
+    /// As [`Store::scan`].
+    pub fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<ScannedRow>, ReadError> {
+        self.rows.scan(table, (from, to), limit)
+    }
+
+    /// Whether something was lost that the store had called durable, since it was last [`complete`].
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub fn has_lost(&self) -> Result<bool, ReadError> {
+        Ok(self.get(Table::Node, schema::LOST_KEY)?.is_some())
+    }
+
+    /// Begins to write: the next commit is `last_commit + 1`.
+    #[must_use]
+    pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
+        let ballast = self.rows.journal.file.ballast.clone();
+        let shared = Arc::new(StoreState {
+            rows: self.rows,
+            space: Arc::new(Space::new(
+                Box::new(move || ballast.usable_bytes()),
+                options.reserve_bytes,
+            )),
+            last_commit: AtomicU64::new(last_commit),
+            last_word: AtomicU64::new(last_commit),
+            failed: watch::Sender::new(false),
+        });
+        let (queue, ended) = Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
+        Store { shared, queue, ended }
+    }
+}
+
+/// The store. Clones are the same store; when the last one is dropped, what was submitted is
+/// committed and the file closed.
+#[derive(Clone)]
+pub struct Store {
+    shared: Arc<StoreState>,
+    queue: QueueSender,
+    ended: watch::Receiver<()>,
+}
+
+impl Store {
+    /// Opens the files, or makes a new store of empty ones. After an unclean end it takes up two segments of
+    /// the journal; it reads all tables only if a compaction was interrupted. Blocks on the disk.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn open(disk: Arc<dyn Disk>, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
+        let (rows, checkpointer) = opening::open(&*disk, settings)?;
+        Ok(OpenStore { rows, checkpointer })
+    }
+
+    /// Gives the disk all room back that a store which is not in use can spare. Blocks for long.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn compact(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
+        let (rows, checkpointer) = opening::open(disk, settings)?;
+        // Also the open segments: the tables lack nothing of them.
+        rows.journal.trim(checkpointer.closed())?;
+        rows.compact().and_then(|()| rows.close()).map_err(OpenError::Damaged)?;
+        rows.journal.file.ballast.refill(0);
+        Ok(())
+    }
+
+    /// Reserves room for ops of so many bytes ([`RowOp::bytes`]), before they are submitted. Never waits.
+    ///
+    /// # Errors
+    /// [`NoRoom`], and then nothing was done.
+    pub fn admit(&self, class: WriteClass, bytes: usize) -> Result<Admission, NoRoom> {
+        self.shared.space.admit(class, bytes)
+    }
+
+    /// Whether the disk is full up to its reserve: it takes nothing that adds to what is stored.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.shared.space.is_full()
+    }
+
+    /// Whether the disk is full, or has so little room that an operator should make more.
+    #[must_use]
+    pub fn is_low(&self) -> bool {
+        self.shared.space.is_low()
+    }
+
+    /// Whether a damaged row about users, names or the node itself was read since the store was opened.
+    #[must_use]
+    pub fn had_damaged_metadata(&self) -> bool {
+        self.shared.rows.had_damaged_metadata.load(Ordering::Relaxed)
+    }
+
+    /// Queues ops that become durable together. Never waits; the order of calls is the order of
+    /// commits. Of two ops on one key the later wins.
+    pub fn submit(&self, admission: Admission, ops: Vec<RowOp>) -> Ticket {
+        self.send(Some(admission), ops, false)
+    }
+
+    /// Like [`Store::submit`], for rows on which no answer depends: [`Store::last_word`] does not change.
+    pub fn note(&self, admission: Admission, ops: Vec<RowOp>) -> Ticket {
+        self.send(Some(admission), ops, true)
+    }
+
+    /// Awaits the ticket of a submission that was [admitted with this flush](Admission::with).
+    ///
+    /// # Errors
+    /// [`StoreClosed`].
+    pub async fn durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
+        match flush {
+            Flush::Now => ticket.await,
+            Flush::Within(time) => self.queue.wake_within(time, ticket).await,
+        }
+    }
+
+    /// A ticket that resolves when all that was submitted before is durable.
+    pub fn barrier(&self) -> Ticket {
+        self.send(None, Vec::new(), true)
+    }
+
+    /// Removes the rows whose keys begin with `prefix` from the tables, in steps between checkpoints. Nothing is
+    /// written to the journal, and no payload is read. For rows that nobody needs any more: after a crash any of them
+    /// may be left. Rows of recent commits and damaged rows stay, for [`RowOp::Delete`].
+    ///
+    /// Two steps are `pause` apart, unless the disk is nearly full.
+    ///
+    /// # Errors
+    /// [`StoreClosed`].
+    pub async fn sweep(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        pause: Duration,
+    ) -> Result<(), StoreClosed> {
+        assert_ne!(table, Table::Node, "the node's own rows have a mirror");
+        let mut from = Some(prefix.to_vec());
+        while let Some(key) = from {
+            let (done, rest) = oneshot::channel();
+            let step = SweepStep { table, prefix: prefix.to_vec(), from: key, done };
+            self.queue.send(WriterCommand::Sweep(step), Flush::Now)?;
+            from = rest.await.map_err(|_| StoreClosed)?;
+            if from.is_some() && !self.shared.space.is_tight() {
+                tokio::time::sleep(pause).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn send(&self, admission: Option<Admission>, ops: Vec<RowOp>, is_note: bool) -> Ticket {
+        let (done, ticket) = oneshot::channel();
+        let bytes = ops.iter().map(RowOp::bytes).sum();
+        let flush = admission.as_ref().map_or(Flush::Now, |admission| admission.flush);
+        let submission = Submission { ops, bytes, admission, is_note, done };
+        // A writer that stopped drops it, which resolves the ticket.
+        let _ = self.queue.send(WriterCommand::Submit(submission), flush);
+        Ticket(ticket)
+    }
+
+    /// The row under a key as of the last commit. Blocks on the disk when it is not cached.
+    ///
+    /// # Errors
+    /// [`ReadError`]. `Ok(None)` is said only when the rows around the key's place are sound.
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
+        self.shared.rows.get(table, key)
+    }
+
+    /// The first `limit` sound rows between two bounds, in key order, as of the last commit, and
+    /// the corrupt ones found on the way. To go on, start behind the last sound key.
+    ///
+    /// A corrupt row may have a wrong key: corrupt ones next to the range are given too, with the key
+    /// found, as they may belong to it.
+    ///
+    /// # Errors
+    /// [`ReadError`], when more than rows is damaged.
+    pub fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<ScannedRow>, ReadError> {
+        self.shared.rows.scan(table, (from, to), limit)
+    }
+
+    /// Like [`Store::scan`], but with the size of each sound row instead of its bytes. Costs no memory for
+    /// payloads.
+    ///
+    /// # Errors
+    /// [`ReadError`], when more than rows is damaged.
+    pub fn keys(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<ScannedKey>, ReadError> {
+        let rows = self.shared.rows.scan_in((RowCopy::Table, table), (from, to), limit, |it| it)?;
+        Ok(rows.into_iter().map(|(key, size)| (key, size.ok())).collect())
+    }
+
+    /// The number of the last durable commit.
+    #[must_use]
+    pub fn commit_number(&self) -> u64 {
+        self.shared.last_commit.load(Ordering::Acquire)
+    }
+
+    /// The number of the last durable commit on which an answer may depend: one with more in it than
+    /// [notes](Store::note).
+    #[must_use]
+    pub fn last_word(&self) -> u64 {
+        self.shared.last_word.load(Ordering::Acquire)
+    }
+
+    /// True once a write or fsync failed: the process must end [R7].
+    #[must_use]
+    pub fn failed(&self) -> watch::Receiver<bool> {
+        self.shared.failed.subscribe()
+    }
+
+    /// Commits what was submitted and closes the file. Later submissions and reads of other clones
+    /// are refused.
+    pub async fn close(mut self) {
+        // An error means that it is closing already; its end is waited for all the same.
+        let _ = self.queue.send(WriterCommand::Close, Flush::Now);
+        while self.ended.changed().await.is_ok() {}
+    }
+}
+
+#[cfg(test)]
+mod tests;

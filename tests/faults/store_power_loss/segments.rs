@@ -1,0 +1,335 @@
+//! What the journal's segments cost and give back, and reads while rows move from them into the tables.
+
+use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, files_of};
+use crate::{
+    Model, STAMP, apply, contents, number, open, open_with, put, random_ops, start, submit,
+};
+use std::ops::Bound;
+use std::time::Duration;
+use tertulia_store::{RowOp, Store, Table, WriteClass};
+
+const SEGMENT: u64 = SMALL_STORE.segment_bytes;
+
+/// Whether bytes are in a file.
+fn has(file: &[u8], bytes: &[u8]) -> bool {
+    file.windows(bytes.len()).any(|it| it == bytes)
+}
+
+fn body(n: u32) -> Vec<u8> {
+    format!("<message {n:05}>").repeat(66).into_bytes()
+}
+
+fn message(n: u32) -> RowOp {
+    put(Table::Messages, &n.to_be_bytes(), &body(n))
+}
+
+fn removal(n: u32) -> RowOp {
+    RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec() }
+}
+
+async fn commit(store: &Store, ops: impl IntoIterator<Item = RowOp>) {
+    submit(store, WriteClass::Growth, ops.into_iter().collect()).unwrap().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_costs_one_sync_and_its_payloads_are_written_once() {
+    const COMMITS: u32 = 200;
+    let disk = FaultDisk::new();
+    let store = start(open_with(&disk, 1 << 20).unwrap(), 0, 0);
+    let before = disk.syncs();
+    for n in 0..COMMITS {
+        commit(&store, (n * 20..n * 20 + 20).map(message)).await;
+    }
+    let syncs = disk.syncs() - before;
+    assert!((200..=212).contains(&syncs), "{syncs}: a checkpoint takes two");
+    assert_eq!(number(&open(&FaultDisk::with_image(disk.durable_image())).unwrap(), STAMP), 200);
+    store.close().await;
+    let image = disk.image();
+    let [tables, journal] = files_of(&image);
+    assert!(has(journal, &body(7)) && !has(tables, b"<message "));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_are_soon_removed_take_two_segments_and_never_reach_the_tables() {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    commit(&store, [message(0)]).await;
+    for n in 1..1_000 {
+        commit(&store, [message(n), removal(n - 1)]).await;
+        assert!(disk.journal_bytes() <= 2 * SEGMENT + 4_096);
+    }
+    store.close().await;
+    let image = disk.image();
+    // Only the one that waited when its segment ended.
+    let reached = (0..1_000).filter(|n| has(files_of(&image)[0], &body(*n)[..15])).count();
+    assert!((1..=20).contains(&reached), "{reached}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_few_messages_that_stay_do_not_hold_their_segments() {
+    const COUNT: u32 = 5_000;
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    for first in (0..COUNT).step_by(50) {
+        commit(&store, (first..first + 50).map(message)).await;
+    }
+    assert!(disk.journal_bytes() > 18 * SEGMENT);
+    commit(&store, (0..COUNT).filter(|n| n % 100 != 0).map(removal)).await;
+    // Other work, so that checkpoints come.
+    for _ in 0..100 {
+        commit(&store, [put(Table::Grants, b"other", &[0; 60_000])]).await;
+    }
+    store.close().await;
+    assert!(disk.journal_bytes() <= 7 * SEGMENT, "{}", disk.journal_bytes());
+    let left = contents(&open(&disk).unwrap());
+    for n in (0..COUNT).step_by(100) {
+        assert!(left[&(Table::Messages, n.to_be_bytes().to_vec())] == body(n), "message {n}");
+    }
+    assert_eq!(left.len(), 51);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_segments_that_cannot_be_read_stop_no_checkpoint_and_keep_their_payloads() {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    disk.fail_journal_reads(true);
+    // Each segment is sparse: its payloads would move into the tables.
+    for n in 0..40 {
+        commit(&store, [message(n), put(Table::Grants, b"other", &[0; 60_000])]).await;
+    }
+    store.close().await;
+    disk.fail_journal_reads(false);
+    let left = contents(&open(&disk).unwrap());
+    assert!((0..40_u32).all(|n| left[&(Table::Messages, n.to_be_bytes().to_vec())] == body(n)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r9_free_segments_go_back_to_the_disk_though_the_power_fails_meanwhile() {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    for first in (0..2_000).step_by(50) {
+        commit(&store, (first..first + 50).map(message)).await;
+    }
+    commit(&store, (0..2_000).map(removal)).await;
+    store.close().await;
+    for seed in 0..20 {
+        let after = disk.power_loss(seed);
+        drop(open(&after).unwrap());
+        assert!(after.journal_bytes() <= 2 * SEGMENT + 4_096, "seed {seed}");
+    }
+}
+
+/// The file of the tables keeps its length as long as anything lies near its end.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r9_on_a_full_disk_new_messages_take_the_room_that_old_ones_left_in_the_tables() {
+    let disk = FaultDisk::new();
+    disk.set_cap(Some(200 << 20));
+    let store = start(open(&disk).unwrap(), 0, 8 << 20);
+    let large = |n: u32| vec![put(Table::Messages, &n.to_be_bytes(), &vec![5; 500_000])];
+    let mut count = 0;
+    while let Ok(ticket) = submit(&store, WriteClass::Growth, large(count)) {
+        count += u32::from(ticket.await.is_ok());
+    }
+    submit(&store, WriteClass::Reserve, (0..count - 1).map(removal).collect())
+        .unwrap()
+        .await
+        .unwrap();
+    let has_room = async || store.admit(WriteClass::Growth, 1 << 20).is_ok();
+    crate::eventually::eventually("room", std::time::Duration::from_secs(30), has_room).await;
+    for first in (1_000..16_000).step_by(50) {
+        commit(&store, (first..first + 50).map(message)).await;
+    }
+}
+
+/// A record's index names its rows. The last record is known to be durable by its seal.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_a_damaged_index_costs_its_commit_and_is_noticed() {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    let keys = [b"first key", b"other key", b"final key"];
+    for key in keys {
+        commit(&store, [put(Table::Grants, key, b"granted")]).await;
+    }
+    let image = disk.image();
+    for damaged in keys {
+        let disk = FaultDisk::with_image(image.clone());
+        disk.flip(image.windows(damaged.len()).position(|it| it == damaged).unwrap(), 1);
+        let store = open(&disk).unwrap();
+        let is_there = keys.map(|key| store.get(Table::Grants, key).unwrap().is_some());
+        assert_eq!(is_there, keys.map(|key| key != damaged));
+        assert!(store.has_lost().unwrap());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_a_scan_goes_on_behind_damaged_payloads_that_the_tables_do_not_know_yet() {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    commit(&store, (0..10).map(message)).await;
+    let image = disk.image();
+    for n in 0..3 {
+        disk.flip(image.windows(15).position(|it| *it == body(n)[..15]).unwrap(), 1);
+    }
+    let found = store.keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 2).unwrap();
+    let sizes: Vec<_> = found.into_iter().map(|(_, size)| size).collect();
+    assert_eq!(sizes, [None, None, None, Some(990), Some(990)]);
+}
+
+/// The process is killed between the write and the fsync of a record, and the next one loses its power.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r6_a_record_that_a_start_has_taken_up_is_durable() {
+    for seed in 0..10 {
+        let disk = FaultDisk::new();
+        let store = start(open(&disk).unwrap(), 0, 0);
+        disk.hold_sync();
+        let _never = submit(&store, WriteClass::Growth, (0..100).map(message).collect());
+        disk.wait_for_held_sync();
+        let disk = disk.outlive();
+        let seen = contents(&open(&disk).unwrap());
+        assert_eq!(seen.len(), 100);
+        assert!(contents(&open(&disk.power_loss(seed)).unwrap()) == seen, "seed {seed}");
+    }
+}
+
+/// Rows are in the active segment, in the one of a running checkpoint, and in the tables.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_find_what_was_committed_wherever_it_lies_by_now() {
+    const COMMITS: u64 = 3_000;
+    let (disk, mut model, mut random) = (FaultDisk::new(), Model::new(), Xorshift::new(1));
+    let store = start(open_with(&disk, 64 << 10).unwrap(), 0, 0);
+    let reader = std::thread::spawn({
+        let store = store.clone();
+        // No segment is used again under a read.
+        move || {
+            while let Ok(rows) = store.keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 99)
+            {
+                assert!(rows.iter().all(|(_, size)| size.is_some()), "a payload was overwritten");
+            }
+        }
+    });
+    for _ in 0..COMMITS {
+        let ops = random_ops(&mut random);
+        apply(&mut model, &ops);
+        commit(&store, ops).await;
+        let table = crate::TABLES[random.below(3) as usize];
+        let [from, to] = [(); 2].map(|()| random.below(60).to_be_bytes());
+        let limit = random.below(20) as usize;
+        let found = store.scan(table, Bound::Excluded(&from), Bound::Included(&to), limit).unwrap();
+        let found = found.into_iter().map(|(key, row)| (key, row.unwrap().bytes.to_vec()));
+        let wanted = model
+            .iter()
+            .filter(|((of, key), _)| *of == table && **key > from[..] && **key <= to[..]);
+        assert!(found.eq(wanted.take(limit).map(|((_, key), value)| (key.clone(), value.clone()))));
+        let row = store.get(table, &from).unwrap().map(|row| row.bytes.to_vec());
+        assert!(row.as_ref() == model.get(&(table, from.to_vec())));
+    }
+    store.close().await;
+    reader.join().unwrap();
+    assert!(contents(&open(&disk).unwrap()) == model);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn zeros_are_written_ahead_only_for_a_run_of_short_commits() {
+    let disk = FaultDisk::new();
+    let store = start(open_with(&disk, 4 << 20).unwrap(), 0, 0);
+    let zeros = || files_of(&disk.image())[1].iter().rev().take_while(|byte| **byte == 0).count();
+    for n in 0..20 {
+        commit(&store, [message(n)]).await;
+        assert!(zeros() < 4_096, "commit {n}");
+        commit(&store, (100..120).map(message)).await;
+    }
+    for n in 0..16 {
+        commit(&store, [message(n)]).await;
+    }
+    assert!(zeros() > 100_000);
+}
+
+/// The file system lets no commit through while it takes blocks back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn free_segments_go_back_to_the_disk_a_mebibyte_at_a_time() {
+    let disk = FaultDisk::new();
+    let store = start(open_with(&disk, 4 << 20).unwrap(), 0, 0);
+    for first in (0..20_000).step_by(500) {
+        commit(&store, (first..first + 500).map(message)).await;
+    }
+    commit(&store, (0..20_000).map(removal)).await;
+    store.close().await;
+    assert_eq!(disk.largest_release_bytes(), 1 << 20);
+}
+
+/// A store whose tables have so many messages under the prefix 1, and 300 each under 0 and 2 in the same segments.
+async fn with_three_ranges(count: u32) -> FaultDisk {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    let key = |prefix: u8, n: u32| [&[prefix][..], &n.to_be_bytes()].concat();
+    for n in 0..count.div_ceil(50) {
+        let ended = (n * 50..n * 50 + 50).map(|n| put(Table::Messages, &key(1, n), &[7; 100]));
+        let others = [0, 2].map(|prefix| put(Table::Messages, &key(prefix, n), &body(n)));
+        commit(&store, ended.chain(others.into_iter().filter(|_| n < 300))).await;
+    }
+    store.close().await;
+    FaultDisk::with_image(disk.image())
+}
+
+fn outside_the_range(mut rows: Model) -> Model {
+    rows.retain(|(_, key), _| key[0] != 1);
+    rows
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sweep_removes_its_range_without_a_commit_or_a_read_of_a_payload() {
+    let disk = with_three_ranges(40_000).await;
+    let (opened, before) = (open(&disk).unwrap(), disk.journal_bytes());
+    let others = outside_the_range(contents(&opened));
+    let store = start(opened, 0, 0);
+    disk.fail_journal_reads(true);
+    store.sweep(Table::Messages, &[1], Duration::ZERO).await.unwrap();
+    disk.fail_journal_reads(false);
+    assert_eq!(store.commit_number(), 0);
+    let after = disk.power_loss(0);
+    assert!(others.len() == 600 && contents(&open(&after).unwrap()) == others);
+    assert!(after.journal_bytes() < before / 2, "free segments go back to the disk");
+}
+
+/// The clock is paused, so only the sweep's own timers move it.
+#[tokio::test(start_paused = true)]
+async fn a_sweep_pauses_between_its_steps_unless_the_disk_is_nearly_full() {
+    const PAUSE: Duration = Duration::from_secs(3);
+    let image = with_three_ranges(40_000).await.image();
+    for (reserve_bytes, pauses) in [(0, 2), (1 << 50, 0)] {
+        let store = start(open(&FaultDisk::with_image(image.clone())).unwrap(), 0, reserve_bytes);
+        let began = tokio::time::Instant::now();
+        store.sweep(Table::Messages, &[1], PAUSE).await.unwrap();
+        assert_eq!(began.elapsed().as_secs(), pauses * PAUSE.as_secs());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r6_a_power_cut_during_a_sweep_costs_no_other_row() {
+    let image = with_three_ranges(20_000).await.image();
+    let (mut unfinished, mut finished) = (0, 0);
+    for seed in 0..40 {
+        let disk = FaultDisk::with_image(image.clone());
+        let opened = open(&disk).unwrap();
+        let mut wanted = outside_the_range(contents(&opened));
+        let store = start(opened, 0, 0);
+        disk.cut_power_after(1 + seed * seed);
+        // Segments end meanwhile, and those that the sweep frees are used again.
+        let write = async {
+            for n in 0..200 {
+                let ops = vec![put(Table::Messages, &[3, n], &[n; 20_000])];
+                match submit(&store, WriteClass::Growth, ops.clone()).unwrap().await {
+                    Ok(_) => apply(&mut wanted, &ops),
+                    Err(_) => break,
+                }
+            }
+        };
+        let (swept, ()) = tokio::join!(store.sweep(Table::Messages, &[1], Duration::ZERO), write);
+        let left = contents(&open(&disk.power_loss(seed)).unwrap());
+        assert!(wanted.iter().all(|(key, value)| left.get(key) == Some(value)), "seed {seed}");
+        assert!(swept.is_err() || left.keys().all(|(_, key)| key[0] != 1), "seed {seed}");
+        *(if swept.is_ok() { &mut finished } else { &mut unfinished }) += 1;
+    }
+    println!("store: {unfinished} power cuts during a sweep, {finished} after it");
+    assert!(unfinished > 0 && finished > 0);
+}

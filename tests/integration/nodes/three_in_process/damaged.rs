@@ -1,0 +1,155 @@
+//! A disk that has lost rows, or has no room: the others go on at once, and the replica comes back by itself.
+
+use super::{LEASE_MS, Three, content, eventually};
+use std::time::Duration;
+use tertulia_base::limits::OPERATION_TIME;
+use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
+use tertulia_replication::operations::receive::ReceiveError;
+use tertulia_replication::operations::send::{Outgoing, Stored};
+use tertulia_store::Table;
+
+/// Two of three replicas have granted a lease, and one of them loses the record of that. With the third,
+/// which was away, it would be a majority that does not know the lease.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_a_replica_that_lost_its_grants_votes_only_after_copying_them() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.send_at(a, Outgoing::plain(content("one")), true).await;
+    three.kill(c);
+    assert_eq!(three.receive_at(a, 1, 100 * LEASE_MS).await.unwrap().len(), 1);
+    three.revive(c).await;
+    assert_eq!(three.leased(c).await, 0, "it has missed the lease");
+    assert!(three.read_damaged(b, Table::Grants).await);
+    three.receive_at(b, 1, LEASE_MS).await.unwrap();
+    assert!(!three.renew(b).await, "its rows are removed");
+    three.kill(a);
+    let again = three.receive_at(c, 1, LEASE_MS).await.unwrap_or_default();
+    assert!(again.is_empty(), "two hold one message");
+    three.revive(a).await;
+    assert!(!three.renew(b).await, "what it has voted for may be under way");
+    three.pass(OPERATION_TIME + Duration::from_secs(1));
+    assert!(three.renew(b).await);
+    three.kill(a);
+    assert!(three.receive_at(c, 1, LEASE_MS).await.unwrap().is_empty(), "it knows of the lease");
+}
+
+/// Whichever table is damaged, clients can send and receive through any node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_a_damaged_row_of_any_table_stops_nothing() {
+    let tables = [Table::Streams, Table::Grants, Table::Attempts, Table::Marks, Table::Identities];
+    for table in tables {
+        let three = Three::start().await;
+        let dispatcher = three.sides().0[0];
+        let keyed = Some(Dot::Keyed(KeyedId([1; 16])));
+        let late = Outgoing { delay_ms: 60_000, ..Outgoing::plain(content("later")) };
+        let named = Outgoing { named: keyed, ..Outgoing::plain(content("named")) };
+        let plain = Outgoing::plain(content("plain"));
+        three.send_all_at(dispatcher, vec![named, plain, late]).await;
+        // One message is leased, and one has failed.
+        let first = three.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().remove(0);
+        assert_eq!(three.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().len(), 1);
+        let action = SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: None };
+        let failed = first.lease.item(action);
+        three.settle_at(dispatcher, failed, false).await;
+        // The answer may come before the dispatcher has written its own row.
+        let is_damaged = async || three.read_damaged(dispatcher, table).await;
+        eventually("the table has rows", Duration::from_secs(10), is_damaged).await;
+        for node in 0..3 {
+            let sent = three.send_at(node, Outgoing::plain(content("next")), false).await;
+            assert!(matches!(sent, Stored::Done { .. }), "{table:?} at {node}: {sent:?}");
+            let got = three.receive_at(node, 1, LEASE_MS).await;
+            assert_eq!(got.map(|got| got.len()).ok(), Some(1), "{table:?} at {node}");
+        }
+        three.renew(dispatcher).await;
+        three.pass(OPERATION_TIME + Duration::from_secs(1));
+        assert!(three.renew(dispatcher).await, "{table:?}");
+        let count = three.count(dispatcher).await;
+        assert_eq!(count, three.count((dispatcher + 1) % 3).await, "{table:?}: it has all again");
+    }
+}
+
+/// The dispatcher can store nothing, and so lacks new messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_a_full_disk_stops_nothing() {
+    let three = Three::start().await;
+    let dispatcher = three.sides().0[0];
+    three.send("before", true).await;
+    three.fill(dispatcher, true);
+    let is_full = async || three.is_full(dispatcher);
+    eventually("the store has noticed", Duration::from_secs(10), is_full).await;
+    for node in 0..3 {
+        let sent = three.send_at(node, Outgoing::plain(content("one")), false).await;
+        assert!(matches!(sent, Stored::Done { copies: 2, .. }), "at {node}: {sent:?}");
+    }
+    let mut got = 0;
+    for node in [0, 1, 2, 0] {
+        got += three.receive_at(node, 1, LEASE_MS).await.unwrap().len();
+    }
+    assert_eq!(got, 4);
+    three.fill(dispatcher, false);
+}
+
+/// A message is stored at two replicas. One has lost it, the other is away: the queue is not empty.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_f27_a_peer_that_cannot_tell_what_it_lost_does_not_confirm_an_empty_queue() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.kill(a);
+    three.send_at(b, Outgoing::plain(content("one")), true).await;
+    three.revive(a).await;
+    three.lose_names(b).await;
+    three.kill(c);
+    assert_eq!(three.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
+    // When all replicas answer and none has the message, the queue does not stay unavailable.
+    three.revive(c).await;
+    three.lose_names(c).await;
+    assert!(three.receive_at(a, 1, LEASE_MS).await.unwrap().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_grouped_sends_go_on_while_the_copy_of_the_dispatcher_is_damaged() {
+    let three = Three::start().await;
+    three.send("before", true).await;
+    assert!(three.read_damaged(three.sides().0[0], Table::Streams).await);
+    let mut message = Outgoing::plain(content("next"));
+    message.content.group = Some("g".into());
+    for node in 0..3 {
+        let sent = three.send_at(node, message.clone(), false).await;
+        assert!(matches!(sent, Stored::Done { .. }), "at {node}: {sent:?}");
+    }
+}
+
+/// A message is stored at two replicas. The dispatcher has lost it, the other one is away.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_f27_a_dispatcher_that_cannot_tell_what_it_lost_does_not_count_itself() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.kill(b);
+    three.send_at(a, Outgoing::plain(content("one")), true).await;
+    three.revive(b).await;
+    three.lose_names(a).await;
+    three.kill(c);
+    assert_eq!(three.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
+}
+
+/// A message is stored at two replicas and damaged at one of them. A copy from the damaged replica and the
+/// third one is a copy from a majority, and lacks the message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r2_r13_a_copy_from_a_damaged_replica_does_not_end_a_handoff() {
+    for are_names_lost in [true, false] {
+        let three = Three::start().await;
+        let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+        three.kill(a);
+        three.send_at(b, Outgoing::plain(content("one")), true).await;
+        three.revive(a).await;
+        match are_names_lost {
+            true => three.lose_names(b).await,
+            false => three.damage(b).await,
+        }
+        assert!(!three.take_over(a, &[b]).await, "names lost: {are_names_lost}");
+        assert_eq!(three.count(a).await, 0);
+        assert!(three.take_over(a, &[b, c]).await);
+        assert_eq!(three.count(a).await, 1);
+    }
+}

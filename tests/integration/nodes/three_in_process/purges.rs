@@ -1,0 +1,35 @@
+//! A purge takes out what a majority has seen, while others go on.
+
+use super::{Three, eventually, keyed};
+use std::time::Duration;
+use tertulia_replication::operations::send::Stored;
+use tertulia_replication::operations::settle::Settled;
+
+/// A message that is settled and forgotten after the purge has looked can no longer be settled by it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f1_a_purge_does_not_wait_for_a_key_that_is_forgotten_meanwhile() {
+    let three = Three::remembering(3, 0).await;
+    let message = keyed("k", "one");
+    let dot = message.named.unwrap();
+    // Sent through node 1, so that the first requests of node 0 are those of the purge.
+    let stored = three.send_at(1, message, true).await;
+    let Stored::Done { id, .. } = stored else { panic!("it is stored") };
+    three.hold(1);
+    three.hold(2);
+    let forgetting = async {
+        for other in [1, 2] {
+            three.asked(other).await;
+        }
+        assert_eq!(three.remove_at(1, id).await, Settled::Done);
+        let forgotten = async || {
+            three.retire(1).await;
+            three.retire(2).await;
+            !three.remembers(1, dot).await && !three.remembers(2, dot).await
+        };
+        eventually("the others have forgotten it", Duration::from_secs(20), forgotten).await;
+        three.let_go(1);
+        three.let_go(2);
+    };
+    let (purged, ()) = tokio::join!(three.purge_at(0), forgetting);
+    assert_eq!(purged, Ok(Some(0)), "it has seen the message, and nobody had it any more");
+}

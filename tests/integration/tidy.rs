@@ -1,0 +1,702 @@
+//! Checks the source for what neither Cargo nor Clippy enforces: the order of modules inside a crate, the size of
+//! files and functions, metric names, rule ids, and the lines that every manifest needs. Files are read as tokens,
+//! so a path counts wherever it appears: in a `use`, a body, a macro, or a string inside an attribute.
+
+#![allow(clippy::unwrap_used)]
+
+use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::str::FromStr as _;
+use syn::spanned::Spanned as _;
+use syn::visit::Visit;
+use tertulia_node::telemetry::names::METRICS;
+
+/// Modules inside a crate, lowest first: each may use only those before it.
+const MODULE_ORDER: &[(&str, &[&str])] = &[
+    ("replication", &["replica", "quorum", "repair", "operations", "maintenance", "server"]),
+    ("broker", &["records", "access", "objects", "messages", "cluster", "backlogs"]),
+];
+
+/// Crates whose decisions must not depend on the order of a hash table.
+const DECIDING: &[&str] = &["protocol", "replication", "metadata", "broker"];
+
+const FILE_LINES_MAX: usize = 500;
+const FUNCTION_LINES_MAX: usize = 70;
+/// Files that are one long table.
+const TABLES: &str = "src/api/spec/";
+
+/// A path that a file uses.
+#[derive(Debug)]
+struct PathUse {
+    line: usize,
+    /// The module that uses it.
+    module: Vec<String>,
+    names: Vec<String>,
+}
+
+/// A call that records a metric.
+struct Recorded {
+    line: usize,
+    kind: String,
+    name: String,
+}
+
+/// What was found in the tokens of a file.
+#[derive(Default)]
+struct Reading {
+    paths: Vec<PathUse>,
+    recorded: Vec<Recorded>,
+    /// First and last lines of the parts that are compiled for tests only.
+    tests: Vec<(usize, usize)>,
+    /// Modules declared here that have files of their own.
+    declared: Vec<Declared>,
+    /// The `#[path = "…"]` of the next module.
+    next_file: Option<String>,
+}
+
+/// A module declared with a file of its own.
+struct Declared {
+    line: usize,
+    module: Vec<String>,
+    /// The file from its `#[path]`, if it has one.
+    file: Option<String>,
+}
+
+impl Reading {
+    fn of(stream: TokenStream, module: &[String]) -> Self {
+        let mut reading = Self::default();
+        reading.walk(stream, &mut module.to_vec(), None, false);
+        reading
+    }
+
+    fn is_test(&self, line: usize) -> bool {
+        self.tests.iter().any(|(first, last)| (*first..=*last).contains(&line))
+    }
+
+    /// `line` is the line of the string that the tokens come from, if any; `strings`: whether strings are
+    /// read as tokens too.
+    fn walk(
+        &mut self,
+        stream: TokenStream,
+        module: &mut Vec<String>,
+        line: Option<usize>,
+        strings: bool,
+    ) {
+        let tokens: Vec<TokenTree> = stream.into_iter().collect();
+        let mut at = 0;
+        while at < tokens.len() {
+            if let Some((inner, bang, end)) = attribute(&tokens, at) {
+                self.attribute(&tokens, (at, end), inner, bang, module);
+                at = end;
+                continue;
+            }
+            match &tokens[at] {
+                TokenTree::Ident(word) if word == "mod" => {
+                    at = self.module(&tokens, at, module, line, strings);
+                }
+                TokenTree::Ident(_) => at = self.path(&tokens, at, &[], module, line),
+                TokenTree::Group(group) => {
+                    self.walk(group.stream(), module, line, strings);
+                    at += 1;
+                }
+                TokenTree::Literal(literal) => {
+                    if let (true, Some(text)) = (strings, text_of(literal))
+                        && let Ok(inner) = TokenStream::from_str(&text)
+                    {
+                        let line = Some(line_of(&tokens[at], line));
+                        self.walk(inner, module, line, false);
+                    }
+                    at += 1;
+                }
+                TokenTree::Punct(_) => at += 1,
+            }
+        }
+    }
+
+    /// Reads an attribute at `at..end`, with the strings in it. `cfg(test)` marks the item behind it.
+    fn attribute(
+        &mut self,
+        tokens: &[TokenTree],
+        (at, end): (usize, usize),
+        inner: &Group,
+        bang: bool,
+        module: &mut Vec<String>,
+    ) {
+        let mut words = inner.stream().into_iter();
+        let first = words.next().map(|t| t.to_string()).unwrap_or_default();
+        if first == "doc" {
+            return;
+        }
+        if first == "path" {
+            let literal = inner.stream().into_iter().nth(2).map(|t| t.to_string());
+            self.next_file = literal.map(|text| text.trim_matches('"').to_owned());
+        }
+        self.walk(inner.stream(), module, None, true);
+        let rest = words.map(|t| t.to_string()).collect::<String>();
+        let condition = first == "cfg" && rest.contains("test") && !rest.contains("not");
+        let test = first == "test" && rest.is_empty();
+        if !condition && !test {
+            return;
+        }
+        if bang {
+            self.tests.push((0, usize::MAX));
+            return;
+        }
+        let ends = |t: &TokenTree| {
+            is_punct(t, ';')
+                || matches!(t, TokenTree::Group(g) if g.delimiter() == Delimiter::Brace)
+        };
+        let last = (end..tokens.len()).find(|i| ends(&tokens[*i])).unwrap_or(tokens.len() - 1);
+        self.tests.push((line_of(&tokens[at], None), tokens[last].span().end().line));
+    }
+
+    fn module(
+        &mut self,
+        tokens: &[TokenTree],
+        at: usize,
+        module: &mut Vec<String>,
+        line: Option<usize>,
+        strings: bool,
+    ) -> usize {
+        if let (Some(name), Some(TokenTree::Group(body))) = (tokens.get(at + 1), tokens.get(at + 2))
+        {
+            module.push(name.to_string());
+            self.walk(body.stream(), module, line, strings);
+            module.pop();
+            return at + 3;
+        }
+        if let Some(name) = tokens.get(at + 1) {
+            let line = line_of(name, line);
+            let module = module.iter().cloned().chain([name.to_string()]).collect();
+            self.declared.push(Declared { line, module, file: self.next_file.take() });
+        }
+        at + 2
+    }
+
+    /// Notes a metric where `rest` is the call of one of the recording macros.
+    fn metric(&mut self, line: usize, kind: &str, rest: &[TokenTree]) {
+        let [bang, TokenTree::Group(inner), ..] = rest else { return };
+        if !["counter", "gauge", "histogram"].contains(&kind) || !is_punct(bang, '!') {
+            return;
+        }
+        if let Some(TokenTree::Literal(name)) = inner.stream().into_iter().next() {
+            let (kind, name) = (kind.to_owned(), text_of(&name).unwrap_or_default());
+            self.recorded.push(Recorded { line, kind, name });
+        }
+    }
+
+    /// Reads the path that begins at `at`, with all branches of a `use` tree; returns where it
+    /// ends.
+    fn path(
+        &mut self,
+        tokens: &[TokenTree],
+        mut at: usize,
+        prefix: &[String],
+        module: &[String],
+        line: Option<usize>,
+    ) -> usize {
+        let start = line_of(&tokens[at], line);
+        let mut names = prefix.to_vec();
+        loop {
+            let name = tokens[at].to_string();
+            if name != "self" || names.is_empty() {
+                names.push(name.trim_start_matches("r#").to_owned());
+            }
+            at += 1;
+            if !(at + 2 < tokens.len()
+                && is_punct(&tokens[at], ':')
+                && is_punct(&tokens[at + 1], ':'))
+            {
+                break;
+            }
+            match &tokens[at + 2] {
+                TokenTree::Ident(_) => at += 2,
+                TokenTree::Punct(p) if p.as_char() == '*' => at += 2,
+                TokenTree::Group(branches) if branches.delimiter() == Delimiter::Brace => {
+                    self.branches(branches, &names, module, line);
+                    return at + 3;
+                }
+                _ => break,
+            }
+        }
+        self.metric(start, names.last().unwrap(), &tokens[at..]);
+        let module = module.to_vec();
+        self.paths.push(PathUse { line: start, module, names });
+        at
+    }
+
+    fn branches(
+        &mut self,
+        branches: &Group,
+        prefix: &[String],
+        module: &[String],
+        line: Option<usize>,
+    ) {
+        let tokens: Vec<TokenTree> = branches.stream().into_iter().collect();
+        for branch in tokens.split(|t| is_punct(t, ',')).filter(|b| !b.is_empty()) {
+            self.path(branch, 0, prefix, module, line);
+        }
+    }
+}
+
+fn attribute(tokens: &[TokenTree], at: usize) -> Option<(&Group, bool, usize)> {
+    if !is_punct(&tokens[at], '#') {
+        return None;
+    }
+    let bang = tokens.get(at + 1).is_some_and(|t| is_punct(t, '!'));
+    match tokens.get(at + 1 + usize::from(bang)) {
+        Some(TokenTree::Group(inner)) if inner.delimiter() == Delimiter::Bracket => {
+            Some((inner, bang, at + 2 + usize::from(bang)))
+        }
+        _ => None,
+    }
+}
+
+fn is_punct(token: &TokenTree, c: char) -> bool {
+    matches!(token, TokenTree::Punct(p) if p.as_char() == c)
+}
+
+fn line_of(token: &TokenTree, line: Option<usize>) -> usize {
+    line.unwrap_or_else(|| token.span().start().line)
+}
+
+fn text_of(literal: &proc_macro2::Literal) -> Option<String> {
+    syn::parse_str::<syn::LitStr>(&literal.to_string()).ok().map(|text| text.value())
+}
+
+/// A rule and where it is broken.
+#[derive(Debug, PartialEq, Eq)]
+struct Breach {
+    rule: &'static str,
+    file: String,
+    line: usize,
+    what: String,
+}
+
+/// A file that is checked.
+struct Source<'a> {
+    /// Like `src/api/lib.rs`.
+    path: String,
+    /// The module path, starting with the crate's directory name.
+    module: Vec<String>,
+    text: &'a str,
+    reading: Reading,
+    /// Whether all of it is compiled for tests only.
+    test_only: bool,
+    functions: usize,
+    breaches: Vec<Breach>,
+}
+
+impl<'a> Source<'a> {
+    fn read(path: &str, text: &'a str) -> Self {
+        Self::read_as(path, module_of(path), text)
+    }
+
+    fn read_as(path: &str, module: Vec<String>, text: &'a str) -> Self {
+        let stream = TokenStream::from_str(text).unwrap_or_else(|e| panic!("{path}: {e}"));
+        let reading = Reading::of(stream, &module);
+        let test_only = reading.tests.contains(&(0, usize::MAX));
+        let (path, functions, breaches) = (path.to_owned(), 0, Vec::new());
+        Self { path, module, text, reading, test_only, functions, breaches }
+    }
+
+    fn breach(&mut self, rule: &'static str, line: usize, what: impl Into<String>) {
+        let (file, what) = (self.path.clone(), what.into());
+        self.breaches.push(Breach { rule, file, line, what });
+    }
+
+    fn check(&mut self) {
+        let paths = std::mem::take(&mut self.reading.paths);
+        for path in &paths {
+            self.check_module_order(path);
+            if !self.test_only && !self.reading.is_test(path.line) {
+                self.check_entropy(path);
+                self.check_hash_tables(path);
+            }
+        }
+        self.check_metrics();
+        if !self.test_only {
+            self.check_sizes();
+            if !self.text.starts_with("//!") {
+                self.breach("docs", 1, "a file opens with what it is for (//!)");
+            }
+        }
+    }
+
+    fn check_module_order(&mut self, path: &PathUse) {
+        let order = MODULE_ORDER.iter().find(|(name, _)| *name == self.module[0]);
+        let (Some((_, order)), Some(target)) = (order, resolve(path)) else { return };
+        let rank = |module: &[String]| {
+            order.iter().position(|name| Some(*name) == module.get(1).map(String::as_str))
+        };
+        if let (Some(own), Some(other)) = (rank(&self.module), rank(&target))
+            && other > own
+        {
+            let what = format!("`{}` must not use `{}`", order[own], order[other]);
+            self.breach("module order", path.line, what);
+        }
+    }
+
+    /// Clippy does not see a banned unit struct that is used as a value by its full path.
+    fn check_entropy(&mut self, path: &PathUse) {
+        if path.names.iter().any(|name| name == "OsRng" || name == "SysRng") {
+            self.breach("entropy", path.line, "use `tertulia_base::seams::Rng`");
+        }
+    }
+
+    fn check_hash_tables(&mut self, path: &PathUse) {
+        if !DECIDING.contains(&self.module[0].as_str()) {
+            return;
+        }
+        let hashed = path.names.iter().any(|name| name == "HashMap" || name == "HashSet");
+        let line = self.text.lines().nth(path.line - 1).unwrap_or_default();
+        if hashed && !line.contains("// lookup only") {
+            let what = "a hash table where decisions are made: BTreeMap, or `// lookup only`";
+            self.breach("hash", path.line, what);
+        }
+    }
+
+    fn check_metrics(&mut self) {
+        for Recorded { line, kind, name } in std::mem::take(&mut self.reading.recorded) {
+            if self.test_only || self.reading.is_test(line) {
+                continue;
+            }
+            match METRICS.iter().find(|metric| metric.name == name) {
+                None => self.breach("metric", line, format!("{name} is not in telemetry::names")),
+                Some(metric) if metric.kind.word() != kind => {
+                    self.breach("metric", line, format!("{name} is a {}", metric.kind.word()));
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn check_sizes(&mut self) {
+        let file = syn::parse_file(self.text).unwrap_or_else(|e| panic!("{}: {e}", self.path));
+        let mut functions = Functions::default();
+        functions.visit_file(&file);
+        functions.found.retain(|(_, line, _)| !self.reading.is_test(*line));
+        self.functions = functions.found.len();
+        if self.path.starts_with(TABLES) {
+            return;
+        }
+        for (name, line, lines) in functions.found {
+            if lines > FUNCTION_LINES_MAX {
+                self.breach("function size", line, format!("`{name}` has {lines} lines"));
+            }
+        }
+        let all = self.text.lines().count();
+        let lines = (1..=all).filter(|line| !self.reading.is_test(*line)).count();
+        if lines > FILE_LINES_MAX {
+            self.breach("file size", 1, format!("{lines} lines without its tests"));
+        }
+    }
+}
+
+/// The module path that `path` refers to; `None` if it does not start with `crate` or `super`.
+fn resolve(path: &PathUse) -> Option<Vec<String>> {
+    let ups = path.names.iter().take_while(|name| *name == "super").count();
+    let (kept, skipped) = match ups {
+        0 if path.names[0] == "crate" => (1, 1),
+        0 => return None,
+        _ => (path.module.len().saturating_sub(ups), ups),
+    };
+    Some(path.module[..kept].iter().chain(&path.names[skipped..]).cloned().collect())
+}
+
+/// The module path of a file under `src/`.
+fn module_of(path: &str) -> Vec<String> {
+    let inner = path.strip_prefix("src/").unwrap().strip_suffix(".rs").unwrap();
+    let mut module: Vec<String> = inner.split('/').map(str::to_owned).collect();
+    if module.last().is_some_and(|last| last == "mod" || last == "lib") {
+        module.pop();
+    }
+    module
+}
+
+/// Collects functions with their first line and how many lines they have, signature included,
+/// attributes and docs left out.
+#[derive(Default)]
+struct Functions {
+    found: Vec<(String, usize, usize)>,
+}
+
+impl Functions {
+    fn add(&mut self, signature: &syn::Signature, block: &syn::Block) {
+        let first = signature.span().start().line;
+        let lines = block.span().end().line - first + 1;
+        self.found.push((signature.ident.to_string(), first, lines));
+    }
+}
+
+impl<'ast> Visit<'ast> for Functions {
+    fn visit_item_fn(&mut self, function: &'ast syn::ItemFn) {
+        self.add(&function.sig, &function.block);
+        syn::visit::visit_item_fn(self, function);
+    }
+
+    fn visit_impl_item_fn(&mut self, function: &'ast syn::ImplItemFn) {
+        self.add(&function.sig, &function.block);
+        syn::visit::visit_impl_item_fn(self, function);
+    }
+
+    fn visit_trait_item_fn(&mut self, function: &'ast syn::TraitItemFn) {
+        if let Some(block) = &function.default {
+            self.add(&function.sig, block);
+        }
+        syn::visit::visit_trait_item_fn(self, function);
+    }
+}
+
+fn source_files(folder: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            source_files(&path, found);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            found.push(path);
+        }
+    }
+}
+
+/// Gives files behind a `#[path]` their module, and marks those that are declared for tests only.
+fn settle_modules(sources: &mut [Source<'_>]) {
+    let mut placed = BTreeMap::new();
+    let mut tests = BTreeSet::new();
+    for source in sources.iter() {
+        for Declared { line, module, file } in &source.reading.declared {
+            if let Some(file) = file {
+                let beside = Path::new(&source.path).with_file_name(file);
+                placed.insert(beside.to_str().unwrap().to_owned(), module.clone());
+            }
+            if source.reading.is_test(*line) {
+                tests.insert(module.clone());
+            }
+        }
+    }
+    for source in sources {
+        if let Some(module) = placed.get(&source.path) {
+            *source = Source::read_as(&source.path, module.clone(), source.text);
+        }
+        let module = &source.module;
+        // A crate's integration tests, in `src/NAME/tests/`.
+        source.test_only |= module.get(1).is_some_and(|name| name == "tests");
+        source.test_only |= (1..=module.len()).any(|n| tests.contains(&module[..n]));
+    }
+}
+
+#[test]
+fn the_source_follows_the_rules() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut files = Vec::new();
+    source_files(&root.join("src"), &mut files);
+    files.sort();
+    let texts: Vec<(String, String)> = files
+        .iter()
+        .map(|file| {
+            let name = file.strip_prefix(root).unwrap().to_str().unwrap().to_owned();
+            (name, std::fs::read_to_string(file).unwrap())
+        })
+        .collect();
+    let mut sources: Vec<Source<'_>> = texts.iter().map(|(p, t)| Source::read(p, t)).collect();
+    settle_modules(&mut sources);
+    sources.iter_mut().for_each(Source::check);
+    let functions: usize = sources.iter().map(|source| source.functions).sum();
+    let breaches: Vec<Breach> = sources.iter_mut().flat_map(|s| s.breaches.drain(..)).collect();
+    println!("tidy: {} files, {functions} functions checked", sources.len());
+    assert!(!sources.is_empty() && functions > 0, "nothing was checked");
+    let said: Vec<String> =
+        breaches.iter().map(|b| format!("{}:{}: {}: {}", b.file, b.line, b.rule, b.what)).collect();
+    assert!(said.is_empty(), "{} breaches\n{}", said.len(), said.join("\n"));
+}
+
+/// Cargo silently accepts a member that lacks any of these: it is then untested, unlinted, or version 0.0.0.
+#[test]
+fn every_crate_is_tested_linted_and_documented() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap();
+    let workspace = read(Path::new("Cargo.toml"));
+    let aliases = read(Path::new(".cargo/config.toml"));
+    let entries = std::fs::read_dir(root.join("src")).unwrap().map(|entry| entry.unwrap().path());
+    let members: Vec<PathBuf> = entries.filter(|path| path.join("Cargo.toml").exists()).collect();
+    assert!(!members.is_empty());
+    let mut manifests = vec![workspace.clone()];
+    for member in members {
+        let name = member.strip_prefix(root).unwrap().display();
+        assert!(workspace.contains(&format!("  \"{name}\",")), "{name} is not in default-members");
+        let (manifest, lib) = (read(&member.join("Cargo.toml")), read(&member.join("lib.rs")));
+        for line in ["version.workspace = true", "[lints]\nworkspace = true"] {
+            assert!(manifest.contains(&format!("\n{line}")), "{name}/Cargo.toml lacks `{line}`");
+        }
+        for text in [
+            "//! It must not",
+            "#![forbid(unsafe_code)]",
+            "deny(clippy::disallowed_methods, clippy::disallowed_types)",
+        ] {
+            assert!(lib.contains(text), "{name}/lib.rs lacks `{text}`");
+        }
+        manifests.push(manifest);
+    }
+    let programs = manifests.iter().flat_map(|manifest| manifest.split("[[test]]\n").skip(1));
+    for program in programs.filter(|program| program.contains("\ntest = false")) {
+        let name = program.split('"').nth(1).unwrap();
+        let flag = format!("\"--test={name}\"");
+        assert!(aliases.contains(&flag), "neither `cargo test` nor `cargo test-slow` runs {name}");
+    }
+}
+
+/// The marks that a text cites, as in `[R24]` or `[R42, F3]`.
+fn marks(text: &str) -> BTreeSet<String> {
+    let is_mark = |word: &&str| {
+        let (kind, number) = word.split_at_checked(1).unwrap_or_default();
+        matches!(kind, "F" | "G" | "H" | "R")
+            && (1..=2).contains(&number.len())
+            && number.parse::<u8>().is_ok()
+    };
+    let listed = text.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
+    listed.flat_map(|(list, _)| list.split(", ")).filter(is_mark).map(str::to_owned).collect()
+}
+
+/// Each mark in the code must be explained in `docs/protocol.md`, and each guarantee in `docs/guarantees.md`.
+#[test]
+fn every_mark_is_explained() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut files = Vec::new();
+    ["src", "tests"].iter().for_each(|folder| source_files(&root.join(folder), &mut files));
+    let texts: Vec<String> =
+        files.iter().map(|file| std::fs::read_to_string(file).unwrap()).collect();
+    let cited: BTreeSet<String> = texts.iter().flat_map(|text| marks(text)).collect();
+    let (rules, guarantees) =
+        (include_str!("../../docs/protocol.md"), include_str!("../../docs/guarantees.md"));
+    let entries = |text: &str| -> BTreeSet<String> {
+        let first = text.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" |"));
+        first.flat_map(|(mark, _)| marks(&format!("[{mark}]"))).collect()
+    };
+    let (rules, guarantees) = (entries(rules), entries(guarantees));
+    let is_missing = |mark: &&String| !rules.contains(*mark) && !guarantees.contains(*mark);
+    let missing: Vec<&String> = cited.iter().filter(is_missing).collect();
+    assert!(missing.is_empty(), "docs/protocol.md does not explain {missing:?}");
+    let is_unused = |mark: &&String| {
+        let in_name = format!("{}_", mark.to_lowercase());
+        !texts.iter().any(|text| text.contains(mark.as_str()) || text.contains(&in_name))
+    };
+    let unused: Vec<&String> = rules.iter().filter(is_unused).collect();
+    assert!(unused.is_empty(), "nothing in the code is about {unused:?}");
+    println!("tidy: {} marks explained", cited.len());
+    assert!(cited.len() > 50);
+}
+
+/// The rules that a file of this path and text breaks.
+fn broken(path: &str, text: &str) -> Vec<&'static str> {
+    let text = format!("//! x\n{text}");
+    let mut source = Source::read(path, &text);
+    source.check();
+    let mut rules: Vec<_> = source.breaches.iter().map(|breach| breach.rule).collect();
+    rules.dedup();
+    rules
+}
+
+#[test]
+fn upward_imports_inside_a_crate_are_found() {
+    for text in [
+        "use crate::repair::x;",
+        "use crate::{replica::rows, repair};",
+        "fn f() { let x: Vec<crate::repair::X> = Vec::new(); }",
+        "fn f() { println!(\"{}\", crate::repair::X); }",
+        "use super::super::repair::x;",
+        "mod inner { fn f() { g!(super::super::super::repair::x) } }",
+        "#[serde(with = \"super::super::repair::x\")] struct S;",
+        "macro_rules! m { () => { $crate::repair::x() }; }",
+        "#[cfg(test)] mod tests { use crate::repair::x; }",
+    ] {
+        assert_eq!(broken("src/replication/quorum/peers.rs", text), ["module order"], "{text}");
+    }
+    let upward = "fn f() { crate::messages::send::x(); }";
+    assert_eq!(broken("src/broker/access/users.rs", upward), ["module order"]);
+    for (path, text) in [
+        ("src/replication/server.rs", "use super::operations::x; use super::replica::Replica;"),
+        ("src/replication/lib.rs", "use crate::maintenance::x;"),
+        ("src/replication/replica.rs", "/// See [`crate::repair`].\npub(crate) fn f() {}"),
+        ("src/broker/messages/send.rs", "use crate::{Broker, access::rights::x};"),
+    ] {
+        assert_eq!(broken(path, text), [""; 0], "{path}: {text}");
+    }
+}
+
+#[test]
+fn only_test_code_may_use_system_entropy() {
+    let under = |condition| format!("#[cfg({condition})] mod t {{ use rand_core::OsRng; }}");
+    assert_eq!(broken("src/broker/a.rs", &under("test")), [""; 0]);
+    assert_eq!(broken("src/broker/a.rs", &under("not(test)")), ["entropy"]);
+}
+
+#[test]
+fn hash_tables_and_unknown_metrics_are_seen() {
+    for (path, text, rule) in [
+        ("src/broker/a.rs", "use std::collections::HashMap;", "hash"),
+        ("src/metadata/a.rs", "struct S { x: std::collections::HashSet<u8> }", "hash"),
+        ("src/api/a.rs", "fn f() { metrics::counter!(\"tertulia_x_total\"); }", "metric"),
+        ("src/api/a.rs", "fn f() { gauge!(\"tertulia_leases_total\"); }", "metric"),
+    ] {
+        assert_eq!(broken(path, text), [rule], "{path}: {text}");
+    }
+    for (path, text) in [
+        ("src/api/a.rs", "use std::collections::HashMap;"),
+        ("src/broker/a.rs", "use std::collections::HashMap; // lookup only: by name"),
+        (
+            "src/api/a.rs",
+            "fn f() { metrics::counter!(\"tertulia_leases_total\", \"a\" => \"b\"); }",
+        ),
+    ] {
+        assert_eq!(broken(path, text), [""; 0], "{path}: {text}");
+    }
+}
+
+#[test]
+fn long_files_and_functions_are_seen() {
+    let lines = |n: usize, line: &str| format!("{line}\n").repeat(n);
+    let function = |n| format!("/// Doc.\n#[inline]\nfn f() {{\n{}}}\n", lines(n, "    g();"));
+    assert_eq!(broken("src/api/a.rs", &function(68)), [""; 0]);
+    assert_eq!(broken("src/api/a.rs", &function(69)), ["function size"]);
+    assert_eq!(
+        broken("src/api/a.rs", &format!("trait T {{ {} }}", function(69))),
+        ["function size"]
+    );
+    assert_eq!(
+        broken("src/api/a.rs", &format!("impl T {{ {} }}", function(69))),
+        ["function size"]
+    );
+    assert_eq!(broken("src/api/spec/a.rs", &function(600)), [""; 0]);
+    let constants = |n| lines(n, "const A: u8 = 0;");
+    assert_eq!(broken("src/api/a.rs", &constants(499)), [""; 0]);
+    assert_eq!(broken("src/api/a.rs", &constants(500)), ["file size"]);
+    let tests = format!("#[cfg(test)]\nmod tests {{\n{}{}}}\n", constants(600), function(100));
+    assert_eq!(broken("src/api/a.rs", &format!("{}{tests}", constants(499))), [""; 0]);
+    assert_eq!(broken("src/api/a.rs", &format!("#![cfg(test)]\n{}", constants(600))), [""; 0]);
+    let mut source = Source::read("src/api/a.rs", "use std::fmt;");
+    source.check();
+    assert_eq!(source.breaches[0].rule, "docs");
+}
+
+#[test]
+fn files_declared_for_tests_only_are_known() {
+    let texts = [
+        ("src/api/x.rs", "#[cfg(test)]\nmod tests;\n#[cfg(test)]\nmod in_place { }\nmod real;"),
+        ("src/api/x/tests.rs", "mod deeper;"),
+        ("src/api/x/tests/deeper.rs", ""),
+        ("src/api/x/real.rs", ""),
+        ("src/api/y.rs", "#[cfg(test)]\n#[path = \"y_tests.rs\"]\nmod tests;"),
+        ("src/api/y_tests.rs", "use super::super::*;"),
+        ("src/broker/access.rs", "#[path = \"real.rs\"]\nmod real;"),
+        ("src/broker/real.rs", "use super::super::messages;"),
+    ];
+    let mut sources: Vec<_> = texts.iter().map(|(p, t)| Source::read(p, t)).collect();
+    settle_modules(&mut sources);
+    sources.iter_mut().for_each(Source::check);
+    let tests: Vec<_> = sources.iter().filter(|s| s.test_only).map(|s| s.path.as_str()).collect();
+    let expected = ["src/api/x/tests.rs", "src/api/x/tests/deeper.rs", "src/api/y_tests.rs"];
+    assert_eq!(tests, expected);
+    let breaches = sources.iter().flat_map(|s| &s.breaches).filter(|b| b.rule == "module order");
+    assert_eq!(breaches.map(|b| b.file.as_str()).collect::<Vec<_>>(), ["src/broker/real.rs"]);
+}

@@ -1,0 +1,72 @@
+//! The simulated network under a node.
+
+use futures_util::future::BoxFuture;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use tertulia_base::seams::{ByteStream, Datagrams, Listener, Net};
+use turmoil::net::{TcpListener, TcpStream, UdpSocket};
+
+/// turmoil's TCP.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SimNet;
+
+struct SimSocket(UdpSocket);
+
+impl Datagrams for SimSocket {
+    fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move { self.0.send_to(bytes, to).await.map(|_| ()) })
+    }
+
+    fn receive<'a>(
+        &'a self,
+        buffer: &'a mut [u8],
+    ) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
+        Box::pin(self.0.recv_from(buffer))
+    }
+
+    fn local_addr(&self) -> SocketAddr {
+        self.0.local_addr().unwrap()
+    }
+}
+
+struct SimListener {
+    inner: TcpListener,
+    local: SocketAddr,
+}
+
+impl Listener for SimListener {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, SocketAddr)>> {
+        Box::pin(async {
+            let (tcp, far) = self.inner.accept().await?;
+            Ok((Box::new(tcp) as Box<dyn ByteStream>, far))
+        })
+    }
+
+    fn local_addr(&self) -> SocketAddr {
+        self.local
+    }
+}
+
+impl Net for SimNet {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn ByteStream>>> {
+        Box::pin(async move {
+            let tcp = TcpStream::connect(to).await?;
+            Ok(Box::new(tcp) as Box<dyn ByteStream>)
+        })
+    }
+
+    fn bind_datagrams(&self, at: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+        Box::pin(async move {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, at.port())).await?;
+            Ok(Box::new(SimSocket(socket)) as Box<dyn Datagrams>)
+        })
+    }
+
+    fn bind(&self, at: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        Box::pin(async move {
+            let inner = TcpListener::bind((Ipv4Addr::UNSPECIFIED, at.port())).await?;
+            let local = inner.local_addr()?;
+            Ok(Box::new(SimListener { inner, local }) as Box<dyn Listener>)
+        })
+    }
+}

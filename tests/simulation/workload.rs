@@ -1,0 +1,510 @@
+//! What clients do, over HTTP: few queues, few keys, much contention. All requests go into the history.
+
+use crate::clock::sim_now;
+use crate::cluster::secret;
+use crate::common::check::{Line, Op, Outcome};
+use crate::common::fault_disk::Xorshift;
+use crate::common::reply::{is_empty, outcomes};
+use crate::deaths;
+use crate::keepers::{self, KeepersSeen};
+use crate::link::{Ask, Link, Reply, now_ns};
+use crate::names::{self, NamesSeen};
+use crate::operator;
+use crate::sometimes;
+use crate::topics::{self, TopicsSeen};
+use hyper::Method;
+use serde_json::{Value, json};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use tertulia_node::config::Settings;
+use tertulia_security::Keys;
+
+pub const PASSWORD: &str = "correct horse battery";
+const QUEUES: [&str; 3] = ["jobs", "turns", ONCE];
+/// The queue whose clients receive with `auto_ack`.
+const ONCE: &str = "once";
+const CLIENTS: u64 = 8;
+/// For how long queues may take to run empty after the last fault.
+pub const DRAIN: Duration = Duration::from_secs(60);
+
+/// What the clients and the run share, on one thread.
+#[derive(Default)]
+pub struct Shared {
+    /// What happened, a line each: equal for equal seeds.
+    pub trace: RefCell<Vec<String>>,
+    pub history: RefCell<Vec<Line>>,
+    /// How many requests clients have begun.
+    pub operations: Cell<u64>,
+    /// Whether the faults are over.
+    pub healed: Cell<bool>,
+    /// Whether the trace is also printed, as it comes.
+    pub live: bool,
+    pub token: RefCell<String>,
+    /// Keyed sends: queue, key, body.
+    pub keyed: RefCell<Vec<(&'static str, String, String)>>,
+    /// How often each point of `sometimes` was reached.
+    pub seen: RefCell<BTreeMap<&'static str, u64>>,
+    /// What clients saw of names and rights.
+    pub names: RefCell<NamesSeen>,
+    /// What keepers saw.
+    pub keepers: RefCell<KeepersSeen>,
+    /// What clients saw of the topic.
+    pub topics: RefCell<TopicsSeen>,
+    /// The node on each machine, once it has started.
+    pub nodes: RefCell<Vec<Option<u64>>>,
+    /// Whether the cluster is large enough for one member to lose its disk.
+    pub may_lose_one: Cell<bool>,
+    /// Whether two members may lose their disks at once.
+    pub may_lose_two: Cell<bool>,
+    /// Queues and topics that may have lost messages, as the cluster reported.
+    pub lost: RefCell<BTreeSet<String>>,
+    /// How many streams are damaged, for each node.
+    pub damaged: RefCell<BTreeMap<u64, usize>>,
+    /// The number of each node's last commit.
+    pub commits: RefCell<BTreeMap<u64, u64>>,
+    /// The zone of each machine; empty: none.
+    pub zones: RefCell<Vec<String>>,
+    /// From when until when two of five members were away, in ms.
+    pub two_away: RefCell<Vec<(u64, u64)>>,
+    /// When a resting member was seen to copy what it had missed, in ms.
+    pub returning: RefCell<Vec<u64>>,
+    /// The machine whose disk is to be the only one left.
+    pub survivor: Cell<Option<usize>>,
+    /// Machines whose process the operator wants restarted.
+    pub again: RefCell<BTreeSet<usize>>,
+}
+
+impl Shared {
+    pub fn saw(&self, point: &'static str, times: u64) {
+        *self.seen.borrow_mut().entry(point).or_default() += times;
+    }
+
+    /// Notes the loss of two members, and the queues and topics that are at risk by it.
+    pub fn lose(&self, at_risk: &Value) {
+        self.saw(sometimes::LOST_TWO, 1);
+        let names = at_risk.as_array().into_iter().flatten().filter_map(Value::as_str);
+        self.lost.borrow_mut().extend(names.map(str::to_owned));
+    }
+
+    pub fn note(&self, now: Duration, what: &str) {
+        let line = format!("{:>6}.{:03} {what}", now.as_millis(), now.subsec_micros() % 1_000);
+        if self.live {
+            println!("{line}");
+        }
+        self.trace.borrow_mut().push(line);
+    }
+}
+
+/// One client: it makes one request at a time, over one connection.
+pub struct Client {
+    pub shared: Rc<Shared>,
+    pub process: u64,
+    link: Link,
+    pub dice: Xorshift,
+    pub count: u64,
+}
+
+/// Whether this is the path of a subscription, and not a queue's name.
+fn is_reader(queue: &str) -> bool {
+    queue.contains('/')
+}
+
+fn path_of(queue: &str) -> String {
+    if is_reader(queue) { format!("/{queue}") } else { format!("/queues/{queue}") }
+}
+
+pub struct Taken {
+    queue: &'static str,
+    body: String,
+    receipt: String,
+    fence: i64,
+    at: u64,
+}
+
+impl Client {
+    pub fn new(shared: &Rc<Shared>, seed: u64, process: u64, nodes: usize) -> Self {
+        let dice = Xorshift::new(seed.wrapping_mul(1_009).wrapping_add(process));
+        let link = Link::new(shared, seed, process, nodes);
+        Self { shared: shared.clone(), process, link, dice, count: 0 }
+    }
+
+    /// One request, in the session that all clients of this workload share.
+    pub async fn call(
+        &mut self,
+        method: Method,
+        path: &str,
+        key: Option<&str>,
+        body: Option<Value>,
+        wait_s: u64,
+    ) -> Reply {
+        let token = self.shared.token.borrow().clone();
+        let reply = self.link.call(Ask { method, path, token: &token, key, body, wait_s }).await;
+        if matches!(reply, Reply::Answer(401, _)) {
+            self.shared.token.borrow_mut().clear();
+        }
+        reply
+    }
+
+    pub async fn pause(&mut self, max_ms: u64) {
+        let ms = 1 + self.dice.below(max_ms);
+        tokio::time::sleep(Duration::from_millis(ms)).await;
+    }
+
+    /// Registers the first user and logs in, each repeated until it succeeds.
+    pub async fn register(&mut self) {
+        self.link.stay_at_first(true);
+        let token = Keys::derive(&secret(), &Settings::default().cluster.name).setup_token();
+        let who = json!({ "username": "alice", "password": PASSWORD, "setup_token": *token });
+        // After an answer that was lost, the token is used up (403) or the name is taken (409).
+        while !matches!(
+            self.call(Method::POST, "/users", None, Some(who.clone()), 0).await,
+            Reply::Answer(201 | 403 | 409, _)
+        ) {
+            self.pause(100).await;
+        }
+        self.log_in().await;
+    }
+
+    /// Registers, logs in and makes the queues.
+    async fn set_up(&mut self) {
+        self.register().await;
+        self.link.stay_at_first(true);
+        let few = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
+        let turns = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
+        for (queue, config) in QUEUES.iter().zip([few.clone(), turns, few]) {
+            self.put(&format!("queues/{queue}"), &config).await;
+        }
+        topics::set_up(self).await;
+        deaths::set_up(self).await;
+        self.link.stay_at_first(false);
+    }
+
+    /// Makes an object; repeats the request until it succeeds.
+    pub async fn put(&mut self, path: &str, config: &Value) {
+        while !matches!(
+            self.call(Method::PUT, &format!("/{path}"), None, Some(config.clone()), 0).await,
+            Reply::Answer(200 | 201, _)
+        ) {
+            self.pause(100).await;
+            self.log_in().await;
+        }
+    }
+
+    pub async fn log_in(&mut self) {
+        if self.shared.token.borrow().is_empty() {
+            self.link.stay_at_first(true);
+        }
+        while self.shared.token.borrow().is_empty() {
+            let who = json!({ "username": "alice", "password": PASSWORD });
+            let reply = self.call(Method::POST, "/sessions", None, Some(who), 0).await;
+            match reply {
+                Reply::Answer(201, session) => {
+                    let token = session["token"].as_str().unwrap().to_owned();
+                    *self.shared.token.borrow_mut() = token;
+                }
+                _ => self.pause(300).await,
+            }
+        }
+        if self.link.stays_at_first() {
+            self.link.stay_at_first(false);
+        }
+    }
+
+    fn line(&self, op: Op, queue: &str, body: &str) -> Line {
+        let mut line = Line::open(op, self.process, now_ns(), body);
+        line.queue = Some(queue.to_owned());
+        line
+    }
+
+    /// Enters operations into the history, with their outcomes. An unknown outcome has no time of return.
+    fn enter(&self, mut lines: Vec<Line>, outcomes: &[Outcome]) {
+        for (line, outcome) in lines.iter_mut().zip(outcomes) {
+            line.outcome = *outcome;
+            line.returned_ns = (*outcome != Outcome::Unknown).then(now_ns);
+        }
+        self.shared.history.borrow_mut().extend(lines);
+    }
+
+    pub async fn send(&mut self, queue: &'static str) {
+        let count = 1 + self.dice.below(3);
+        let (mut messages, mut lines) = (Vec::new(), Vec::new());
+        for _ in 0..count {
+            self.count += 1;
+            let body = format!("c{}-{}", self.process, self.count);
+            let mut message = json!({ "body": body });
+            let mut line = self.line(Op::Send, queue, &body);
+            if queue == "turns" && self.dice.below(4) > 0 {
+                message["group"] = json!(format!("g{}", self.dice.below(3)));
+            }
+            if self.dice.below(8) == 0 {
+                message["delay_seconds"] = json!(self.dice.below(6));
+            }
+            if self.dice.below(12) == 0 {
+                let ttl_s = 1 + self.dice.below(8);
+                message["ttl_seconds"] = json!(ttl_s);
+                line.ttl_ms = Some(ttl_s * 1_000);
+            }
+            messages.push(message);
+            lines.push(line);
+        }
+        let path = format!("/queues/{queue}/messages");
+        let body = json!({ "messages": messages });
+        let reply = self.call(Method::POST, &path, None, Some(body), 0).await;
+        let outcomes = outcomes(&reply, lines.len());
+        self.enter(lines, &outcomes);
+    }
+
+    /// Sends under a new key or an earlier one, perhaps while the first send under it is still open.
+    async fn send_keyed(&mut self, queue: &'static str) {
+        let fresh = self.shared.keyed.borrow().is_empty() || self.dice.below(3) == 0;
+        if fresh {
+            self.count += 1;
+            let body = format!("k{}-{}", self.process, self.count);
+            self.shared.keyed.borrow_mut().push((queue, format!("key-{body}"), body));
+        }
+        let (queue, key, body) = {
+            let keyed = self.shared.keyed.borrow();
+            // Mostly one of the last keys: that is where the races are.
+            let recent = keyed.len().min(6) as u64;
+            let back = if self.dice.below(5) == 0 { keyed.len() as u64 } else { recent };
+            let back = if fresh { 1 } else { 1 + self.dice.below(back) };
+            keyed[keyed.len() - back as usize].clone()
+        };
+        let mut line = self.line(Op::Send, queue, &body);
+        line.key = Some(key.clone());
+        let path = format!("/queues/{queue}/messages");
+        let message = json!({ "messages": [{ "body": body }] });
+        let reply = self.call(Method::POST, &path, Some(&key), Some(message), 0).await;
+        let outcomes = outcomes(&reply, 1);
+        if matches!(&reply, Reply::Answer(201, a) if a["results"][0]["status"] == "duplicate") {
+            self.shared.saw(sometimes::KEYED_REPEAT, 1);
+        }
+        self.enter(vec![line], &outcomes);
+    }
+
+    pub async fn receive(&mut self, queue: &'static str, max: u64, lease_s: u64) -> Vec<Taken> {
+        let wait_s = self.dice.below(3);
+        let is_dead = self.dice.below(12) == 0 && !deaths::leave(queue);
+        self.receive_from(queue, is_dead, (max, lease_s, wait_s)).await
+    }
+
+    async fn receive_from(
+        &mut self,
+        queue: &'static str,
+        is_dead: bool,
+        (max, lease_s, wait_s): (u64, u64, u64),
+    ) -> Vec<Taken> {
+        let mut wish =
+            json!({ "max_messages": max, "lease_seconds": lease_s, "wait_seconds": wait_s });
+        if is_dead {
+            wish["from"] = json!("dead");
+        }
+        let began = now_ns();
+        let path = format!("{}/leases", path_of(queue));
+        let reply = self.call(Method::POST, &path, None, Some(wish), wait_s).await;
+        let Reply::Answer(200, answer) = reply else { return Vec::new() };
+        let mut taken = Vec::new();
+        for message in answer["messages"].as_array().unwrap() {
+            let text = |field: &str| message[field].as_str().unwrap().to_owned();
+            let (body, fence) = (text("body"), message["fence"].as_i64().unwrap());
+            let mut line = self.line(Op::Receive, queue, &body);
+            (line.invoked_ns, line.returned_ns) = (began, Some(now_ns()));
+            line.outcome = Outcome::Delivered;
+            (line.fence, line.id, line.lease_ms) =
+                (Some(fence), Some(text("id")), Some(lease_s * 1_000));
+            self.shared.history.borrow_mut().push(line);
+            self.shared.saw(sometimes::BURIED, u64::from(is_dead));
+            taken.push(Taken { queue, body, receipt: text("receipt"), fence, at: self.link.at });
+        }
+        taken
+    }
+
+    /// Settles or extends one lease, and enters that into the history.
+    pub async fn settle(&mut self, taken: &Taken, op: Op, lease_s: u64, outcome: &str) {
+        let mut line = self.line(op, taken.queue, &taken.body);
+        line.fence = Some(taken.fence);
+        let lease = format!("{}/leases/{}", path_of(taken.queue), taken.receipt);
+        let reply = match op {
+            Op::Extend => {
+                line.lease_ms = Some(lease_s * 1_000);
+                let wish = json!({ "lease_seconds": lease_s });
+                self.call(Method::PATCH, &lease, None, Some(wish), 0).await
+            }
+            Op::Release => {
+                let wish = json!({ "outcome": outcome });
+                self.call(Method::POST, &format!("{lease}/releases"), None, Some(wish), 0).await
+            }
+            _ => self.call(Method::DELETE, &lease, None, None, 0).await,
+        };
+        let settled = reply.settled();
+        let is_elsewhere = op == Op::Ack && settled == Outcome::Done && self.link.at != taken.at;
+        self.shared.saw(sometimes::ELSEWHERE, u64::from(is_elsewhere));
+        self.enter(vec![line], &[settled]);
+    }
+
+    /// Receives one message with `auto_ack`. With several, some might be lost unseen with the answer [F12].
+    async fn take(&mut self, queue: &'static str) {
+        let wait_s = self.dice.below(3);
+        let wish = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
+        let mut line = self.line(Op::Take, queue, "");
+        let path = format!("/queues/{queue}/leases");
+        match self.call(Method::POST, &path, None, Some(wish), wait_s).await {
+            Reply::Answer(200, answer) => {
+                let Some(message) = answer["messages"].as_array().unwrap().first() else { return };
+                line.message = message["body"].as_str().unwrap().to_owned();
+                line.id = message["id"].as_str().map(str::to_owned);
+                line.fence = message["fence"].as_i64();
+                self.enter(vec![line], &[Outcome::Delivered]);
+            }
+            Reply::Answer(503, problem) if problem["outcome"] == "not_stored" => {}
+            Reply::Answer(400..500, _) | Reply::NotSent => {}
+            _ => self.enter(vec![line], &[Outcome::Unknown]),
+        }
+    }
+
+    async fn browse(&mut self, queue: &'static str) {
+        let path = format!("/queues/{queue}/messages");
+        let reply = self.call(Method::GET, &path, None, None, 0).await;
+        let Reply::Answer(200, page) = reply else { return };
+        let shown = page["items"].as_array().map_or(0, Vec::len);
+        self.shared.saw(sometimes::BROWSED, shown as u64);
+    }
+
+    pub async fn work(&mut self, queue: &'static str) {
+        let (max, lease_s) = (1 + self.dice.below(4), 1 + self.dice.below(6));
+        for taken in self.receive(queue, max, lease_s).await {
+            match self.dice.below(20) {
+                0 => self.settle(&taken, Op::Release, 0, "failed").await,
+                1 => self.settle(&taken, Op::Release, 0, "handed_back").await,
+                2 => self.settle(&taken, Op::Release, 0, "poison").await,
+                // The client is gone, and its lease lapses.
+                3 => continue,
+                n @ 4..6 => {
+                    let lease_s = 1 + self.dice.below(8);
+                    self.settle(&taken, Op::Extend, lease_s, "").await;
+                    if n == 4 {
+                        self.pause(2_000).await;
+                        self.settle(&taken, Op::Ack, 0, "").await;
+                    }
+                }
+                // The client acknowledges, perhaps after its lease has ended.
+                6 => {
+                    self.pause(lease_s * 2_000).await;
+                    self.settle(&taken, Op::Ack, 0, "").await;
+                }
+                _ => self.settle(&taken, Op::Ack, 0, "").await,
+            }
+        }
+    }
+
+    async fn purge(&mut self, queue: &'static str) {
+        let line = self.line(Op::Purge, queue, "");
+        let path = format!("/queues/{queue}/messages");
+        let reply = self.call(Method::DELETE, &path, None, None, 0).await;
+        if let Reply::Answer(200, answer) = &reply {
+            let count = answer["purged_count"].as_u64().unwrap();
+            self.shared.saw(sometimes::PURGED, u64::from(count > 0));
+        }
+        self.enter(vec![line], &[reply.settled()]);
+    }
+
+    async fn redrive(&mut self, queue: &'static str) {
+        let wish = json!({ "max_messages": 100 });
+        let path = format!("/queues/{queue}/redrives");
+        let reply = self.call(Method::POST, &path, None, Some(wish), 0).await;
+        if let Reply::Answer(200, answer) = reply {
+            let count = answer["moved_count"].as_u64().unwrap();
+            self.shared.saw(sometimes::REDRIVEN, u64::from(count > 0));
+        }
+    }
+
+    async fn run(&mut self) {
+        while !self.shared.healed.get() {
+            self.log_in().await;
+            let queue = QUEUES[self.dice.below(9) as usize * 3 / 10];
+            match self.dice.below(60) {
+                0..14 => self.send(queue).await,
+                14..24 => self.send_keyed(queue).await,
+                24..56 if queue == ONCE => self.take(queue).await,
+                24..56 => self.work(queue).await,
+                56 => self.browse(queue).await,
+                57..59 => self.redrive(queue).await,
+                _ if self.dice.below(4) == 0 => self.purge(queue).await,
+                _ => {}
+            }
+            self.pause(80).await;
+        }
+    }
+
+    /// Receives and acknowledges all messages, dead letters too, until the queue reports that it is empty.
+    pub async fn drain(&mut self, queue: &'static str) {
+        let mut line = self.line(Op::Drain, queue, "");
+        let until = sim_now() + DRAIN;
+        while sim_now() < until {
+            self.log_in().await;
+            let taken = self.receive(queue, 100, 5).await;
+            for taken in &taken {
+                self.settle(taken, Op::Ack, 0, "").await;
+            }
+            if !taken.is_empty() {
+                continue;
+            }
+            if is_reader(queue) || queue == deaths::MORGUE {
+                // These dead letters are received. A redrive would fill the queue in which they first died.
+                for taken in self.receive_from(queue, true, (100, 5, 0)).await {
+                    self.settle(&taken, Op::Ack, 0, "").await;
+                }
+            } else if !deaths::leave(queue) {
+                self.redrive(queue).await;
+            }
+            let reply = self.call(Method::GET, &path_of(queue), None, None, 0).await;
+            // A replica that is ahead of the others may know of dead letters that have yet to move.
+            let is_sure = |stats: &Value| !deaths::leave(queue) || stats["approximate"] == false;
+            let is_done = |view: &Value| is_empty(&view["stats"]) && is_sure(&view["stats"]);
+            if matches!(reply, Reply::Answer(200, view) if is_done(&view)) {
+                line.outcome = Outcome::Done;
+                line.returned_ns = Some(now_ns());
+                break;
+            }
+            self.pause(300).await;
+        }
+        if line.outcome != Outcome::Done {
+            // For the trace: the messages that each node still has.
+            for _ in 0..6 {
+                let path = format!("{}/messages?limit=20", path_of(queue));
+                self.call(Method::GET, &path, None, None, 0).await;
+            }
+        }
+        self.shared.history.borrow_mut().push(line);
+    }
+}
+
+/// Runs all clients, from the first queue made to the last one empty.
+pub async fn clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'static [usize]) {
+    Client::new(&shared, seed, 0, nodes).set_up().await;
+    let work = |process| {
+        let mut client = Client::new(&shared, seed, process, nodes);
+        tokio::task::spawn_local(async move { client.run().await })
+    };
+    let mut all: Vec<_> = (1..=CLIENTS).map(work).collect();
+    all.extend(names::clients(&shared, seed, nodes));
+    all.extend(topics::clients(&shared, seed, nodes));
+    all.extend(deaths::clients(&shared, seed, nodes));
+    all.extend(keepers::clients(&shared, seed, nodes));
+    let operator = tokio::task::spawn_local(operator::run(shared.clone(), seed, nodes, sizes));
+    for client in all {
+        client.await.unwrap();
+    }
+    let drain = |(at, queue): (usize, &'static str)| {
+        let mut client = Client::new(&shared, seed, 100 + at as u64, nodes);
+        tokio::task::spawn_local(async move { client.drain(queue).await })
+    };
+    let all: Vec<_> = QUEUES.into_iter().enumerate().map(drain).collect();
+    tokio::join!(topics::drain(&shared, seed, nodes), deaths::drain(&shared, seed, nodes));
+    for client in all {
+        client.await.unwrap();
+    }
+    operator.await.unwrap();
+}
