@@ -1,7 +1,5 @@
 //! Every code a problem can carry: one row each, with its status and what never changes about it.
 
-use poem::http::StatusCode;
-
 /// A code: the word clients branch on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Code {
@@ -16,12 +14,6 @@ pub struct Code {
 }
 
 impl Code {
-    /// The status as HTTP has it.
-    #[must_use]
-    pub fn http_status(&self) -> StatusCode {
-        StatusCode::from_u16(self.status).expect("the table has valid statuses")
-    }
-
     /// Whether the answer tells when to come back.
     #[must_use]
     pub fn has_retry_after(&self) -> bool {

@@ -1,5 +1,5 @@
-//! The committed document equals the served one. After a change of the API, write it anew with
-//! `UPDATE_OPENAPI=1 cargo test --release --test openapi_drift` and look at the difference.
+//! The committed OpenAPI documents match the served ones. After a change to the API, regenerate them with
+//! `UPDATE_OPENAPI=1 cargo test --test openapi_drift` and review the diff.
 #![allow(clippy::unwrap_used)]
 
 use std::io::Write as _;
@@ -21,7 +21,14 @@ fn compare(file: &str, served: &str) {
 #[test]
 fn the_committed_document_is_the_served_one() {
     compare("tertulia.json", &tertulia_api::spec::json());
-    compare("tertulia.yaml", &tertulia_api::spec::yaml());
     compare("mom.json", &tertulia_api::legacy::json());
-    compare("mom.yaml", &tertulia_api::legacy::yaml());
+}
+
+#[test]
+fn the_yaml_documents_match_the_json_ones() {
+    use tertulia_api::{legacy, spec};
+    for (yaml, json) in [(spec::yaml(), spec::json()), (legacy::yaml(), legacy::json())] {
+        let yaml: serde_json::Value = serde_yaml_ng::from_str(&yaml).unwrap();
+        assert!(yaml == serde_json::from_str::<serde_json::Value>(&json).unwrap());
+    }
 }

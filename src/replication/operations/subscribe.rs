@@ -210,13 +210,4 @@ impl Operations {
             false => Ok(()),
         }
     }
-
-    /// The set as this node's replica has it.
-    ///
-    /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
-    pub async fn set_of(&self, stream: &StreamRef) -> Result<Arc<SubscriptionSet>, ReplicaRefusal> {
-        let cell = self.replica.cell(stream.generation).await?;
-        Ok(cell.decide(|state| state.set().clone()))
-    }
 }
