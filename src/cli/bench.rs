@@ -1,7 +1,9 @@
 //! `tertulia bench`: from flags to a run, and its figures.
 
+use super::env::{BENCH_PASSWORD_VARIABLE, BENCH_TOKEN_VARIABLE};
+use super::exit::{Ends, FAILURE, USAGE};
+use super::process::print;
 use super::secrets::secret_in;
-use super::{Ends, FAILURE, USAGE, serve::print};
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
@@ -18,11 +20,6 @@ use tertulia_client::Endpoint;
 use tertulia_client::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
 use tertulia_client::bench::{BenchLogin, BenchParts, Plan, run};
 use tokio::sync::mpsc;
-
-const PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
-const TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";
-/// All variables of this verb; no settings of a node.
-pub(super) const VARIABLES: [&str; 2] = [PASSWORD_VARIABLE, TOKEN_VARIABLE];
 
 /// How many producers there are where nothing is said.
 const PRODUCERS: usize = 8;
@@ -114,12 +111,13 @@ pub(super) struct BenchFlags {
 
 fn credentials(flags: &BenchFlags) -> anyhow::Result<BenchLogin> {
     if let Some(username) = flags.username.clone() {
-        let Some(password) = secret_in(flags.password_file.as_deref(), PASSWORD_VARIABLE)? else {
-            bail!("--username needs {PASSWORD_VARIABLE} or --password-file");
+        let Some(password) = secret_in(flags.password_file.as_deref(), BENCH_PASSWORD_VARIABLE)?
+        else {
+            bail!("--username needs {BENCH_PASSWORD_VARIABLE} or --password-file");
         };
         return Ok(BenchLogin::Password { username, password });
     }
-    let token = secret_in(flags.token_file.as_deref(), TOKEN_VARIABLE)?;
+    let token = secret_in(flags.token_file.as_deref(), BENCH_TOKEN_VARIABLE)?;
     Ok(token.map_or(BenchLogin::Register, BenchLogin::Token))
 }
 

@@ -7,29 +7,22 @@
 mod allocator;
 mod bench;
 mod dev;
+mod env;
+mod exit;
+mod process;
 mod recovering;
 mod remote;
 mod secrets;
 mod serve;
 mod systemd;
 
-use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
+use exit::Ends;
+use process::print;
+use serve::ServeFlags;
 use std::ffi::OsString;
 use std::io::ErrorKind;
-use std::path::PathBuf;
-use tertulia_node::config::Overrides;
-
-/// Something failed.
-pub const FAILURE: u8 = 1;
-/// The command line is wrong; of `bench` also: messages were lost.
-pub const USAGE: u8 = 2;
-/// The settings make no sense.
-pub const CONFIGURATION: u8 = 3;
-/// The data folder is in use, or made with another secret.
-pub const FOLDER: u8 = 4;
-/// There was no message to receive.
-pub const NOTHING: u8 = 5;
 
 /// A leaderless replicated message broker.
 #[derive(Debug, Parser)]
@@ -73,72 +66,6 @@ enum Verb {
     },
 }
 
-#[derive(Clone, Debug, Default, Args)]
-struct ServeFlags {
-    /// A settings file instead of `tertulia.toml` in the data folder
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// The folder that holds everything of this node
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// The file with the cluster's secret
-    #[arg(long, value_name = "FILE")]
-    secret_file: Option<PathBuf>,
-    /// The cluster's name
-    #[arg(long, value_name = "NAME")]
-    cluster_name: Option<String>,
-    /// The address to listen at for clients
-    #[arg(long, value_name = "IP:PORT")]
-    http_listen: Option<String>,
-    /// The host and port under which clients reach this node
-    #[arg(long, value_name = "HOST:PORT")]
-    http_advertise: Option<String>,
-    /// `text` or `json`
-    #[arg(long, value_name = "FORMAT")]
-    log_format: Option<String>,
-    /// `error`, `warn`, `info`, `debug`, `trace`, or directives
-    #[arg(long, value_name = "LEVEL")]
-    log_level: Option<String>,
-    /// End when standard input is closed: whoever holds its other end is gone
-    #[arg(long, hide = true)]
-    until_stdin_closes: bool,
-}
-
-impl ServeFlags {
-    fn overrides(&self) -> Overrides {
-        let flags = self.clone();
-        Overrides {
-            data_dir: flags.data_dir,
-            secret_file: flags.secret_file,
-            cluster_name: flags.cluster_name,
-            http_listen: flags.http_listen,
-            http_advertise: flags.http_advertise,
-            log_format: flags.log_format,
-            log_level: flags.log_level,
-            ..Overrides::default()
-        }
-    }
-}
-
-/// An error that ends the process, and the code it ends with.
-struct Ends {
-    code: u8,
-    error: anyhow::Error,
-}
-
-impl Ends {
-    fn with(code: u8, error: impl Into<anyhow::Error>) -> Self {
-        Self { code, error: error.into() }
-    }
-}
-
-/// What says no more than that it failed.
-impl From<anyhow::Error> for Ends {
-    fn from(error: anyhow::Error) -> Self {
-        Self { code: FAILURE, error }
-    }
-}
-
 /// Runs what the command line asks for; returns the exit code.
 #[must_use]
 pub fn run() -> u8 {
@@ -147,7 +74,7 @@ pub fn run() -> u8 {
         None => serve::serve(&cli.serve),
         Some(Verb::Serve(flags)) => serve::serve(&flags),
         Some(Verb::Openapi { yaml }) => {
-            serve::print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
+            print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
         }
         Some(Verb::Ca(flags)) => serve::ca(&flags),
         Some(Verb::Compact(flags)) => serve::compact(&flags),
@@ -192,7 +119,7 @@ fn completions(shell: Shell) -> Result<(), Ends> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "tertulia", &mut script);
     script.extend(remote::names::completion(shell).bytes());
-    serve::print(script)
+    print(script)
 }
 
 #[cfg(test)]

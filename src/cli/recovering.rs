@@ -1,6 +1,8 @@
 //! `tertulia cluster recover`: makes one member's copy a cluster of its own.
 
-use super::{Ends, FAILURE, FOLDER, ServeFlags, serve};
+use super::exit::{Ends, FAILURE, FOLDER};
+use super::process::print;
+use super::serve::{self, ServeFlags};
 use anyhow::anyhow;
 use clap::Args;
 use std::io::{BufRead as _, IsTerminal as _};
@@ -79,17 +81,13 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), Ends> {
     }
     let taken = merging::take_in(parts()?, &settings, others).await;
     let TakenIn { names, messages, left_out, ended } = taken.map_err(|error| ends(error.into()))?;
-    serve::print(format!(
-        "\nTaken in from the other copies: {names} names, {messages} messages.\n"
-    ))?;
+    print(format!("\nTaken in from the other copies: {names} names, {messages} messages.\n"))?;
     if names > 0 || messages > 0 {
-        serve::print(MAY_BE_BACK)?;
+        print(MAY_BE_BACK)?;
     }
     if !ended.is_empty() {
         let ended = ended.join(", ");
-        serve::print(format!(
-            "Another copy says that these were deleted; they are here: {ended}\n"
-        ))?;
+        print(format!("Another copy says that these were deleted; they are here: {ended}\n"))?;
     }
     match left_out.is_empty() {
         true => Ok(()),
@@ -127,7 +125,7 @@ async fn make_own(
     yes: bool,
 ) -> Result<(), Ends> {
     copy.check_others(parts, settings).await.map_err(ends)?;
-    serve::print(told(&copy.found()))?;
+    print(told(&copy.found()))?;
     if !yes {
         if !is_sure()? {
             return Err(Ends::with(FAILURE, anyhow!("nothing was changed")));
@@ -143,7 +141,7 @@ async fn make_own(
     if !unreadable.is_empty() {
         done += &format!("These could not be read, and are gone: {}\n", unreadable.join(", "));
     }
-    serve::print(done)
+    print(done)
 }
 
 fn ends(why: NotRecovered) -> Ends {
@@ -196,7 +194,7 @@ fn is_sure() -> Result<bool, Ends> {
             anyhow!("nobody can be asked here; say --yes if you are sure"),
         ));
     }
-    serve::print("\nMake this copy a cluster of its own? Type yes: ")?;
+    print("\nMake this copy a cluster of its own? Type yes: ")?;
     let mut answer = String::new();
     stdin.lock().read_line(&mut answer).map_err(|error| Ends::with(FAILURE, error))?;
     Ok(answer.trim() == "yes")

@@ -1,11 +1,16 @@
 //! `tertulia serve`: from settings to a running node, and down again.
 
-use super::{CONFIGURATION, Ends, FAILURE, FOLDER, ServeFlags, bench, remote, systemd};
+use super::env::CLIENT_VARIABLES;
+use super::exit::{CONFIGURATION, Ends, FAILURE, FOLDER};
+use super::process::{print, shutdown_signal};
+use super::systemd;
 use anyhow::{Context as _, anyhow};
+use clap::Args;
 use rustix::process::{Resource, Rlimit};
 use std::ffi::OsStr;
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
@@ -13,12 +18,11 @@ use std::time::Duration;
 use tertulia_api::Readiness;
 use tertulia_base::rng::SystemRng;
 use tertulia_base::seams::{Clock as _, Spawn as _, SystemSpawn};
-use tertulia_node::config::{self, LogFormat, SECRET_VARIABLE, Settings};
+use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
 use tertulia_node::telemetry::{self, Lines};
 use tertulia_node::{Node, Parts, StartError, folder, uncertified};
 use tertulia_security::{ClientCa, ClusterSecret, Keys};
-use tertulia_store::StoreSettings;
-use tertulia_store::{FileDisk, LockedOrIo, Store};
+use tertulia_store::{FileDisk, LockedOrIo, Store, StoreSettings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
@@ -39,11 +43,56 @@ const COMPACT_CACHE_BYTES: usize = 256 << 20;
 /// File descriptors without which a node is of little use.
 const DESCRIPTORS_MIN: u64 = 256;
 
+#[derive(Clone, Debug, Default, Args)]
+pub(super) struct ServeFlags {
+    /// A settings file instead of `tertulia.toml` in the data folder
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The folder that holds everything of this node
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The file with the cluster's secret
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// The cluster's name
+    #[arg(long, value_name = "NAME")]
+    cluster_name: Option<String>,
+    /// The address to listen at for clients
+    #[arg(long, value_name = "IP:PORT")]
+    http_listen: Option<String>,
+    /// The host and port under which clients reach this node
+    #[arg(long, value_name = "HOST:PORT")]
+    http_advertise: Option<String>,
+    /// `text` or `json`
+    #[arg(long, value_name = "FORMAT")]
+    log_format: Option<String>,
+    /// `error`, `warn`, `info`, `debug`, `trace`, or directives
+    #[arg(long, value_name = "LEVEL")]
+    log_level: Option<String>,
+    /// End when standard input is closed: whoever holds its other end is gone
+    #[arg(long, hide = true)]
+    until_stdin_closes: bool,
+}
+
+impl ServeFlags {
+    fn overrides(&self) -> Overrides {
+        let flags = self.clone();
+        Overrides {
+            data_dir: flags.data_dir,
+            secret_file: flags.secret_file,
+            cluster_name: flags.cluster_name,
+            http_listen: flags.http_listen,
+            http_advertise: flags.http_advertise,
+            log_format: flags.log_format,
+            log_level: flags.log_level,
+            ..Overrides::default()
+        }
+    }
+}
+
 pub(super) fn settings(flags: &ServeFlags) -> Result<Settings, Ends> {
     // Who uses a broker from this shell may start one from it too.
-    let of_clients = |name: &OsStr| {
-        remote::VARIABLES.iter().chain(&bench::VARIABLES).any(|variable| *name == **variable)
-    };
+    let of_clients = |name: &OsStr| CLIENT_VARIABLES.iter().any(|variable| *name == **variable);
     let variables = std::env::vars_os().filter(|(name, _)| !of_clients(name));
     config::load(flags.config.as_deref(), variables, &flags.overrides())
         .map_err(|error| Ends::with(CONFIGURATION, error))
@@ -58,13 +107,6 @@ pub(super) fn secret(settings: &Settings) -> Result<ClusterSecret, Ends> {
     let file = settings.secret_file.as_deref();
     folder::secret(&settings.data_dir, from_environment, file, &SystemRng)
         .map_err(|error| Ends::with(CONFIGURATION, error))
-}
-
-/// Prints it, to the last byte.
-pub(super) fn print(text: impl AsRef<[u8]>) -> Result<(), Ends> {
-    let mut stdout = std::io::stdout().lock();
-    let written = stdout.write_all(text.as_ref()).and_then(|()| stdout.flush());
-    written.map_err(|error| Ends::with(FAILURE, error))
 }
 
 /// `tertulia ca`.
@@ -263,7 +305,7 @@ async fn start(
     let mut start = pin!(start);
     tokio::select! {
         started = &mut start => return Ok(started),
-        () = asked(terminate, interrupt) => {}
+        () = shutdown_signal(terminate, interrupt) => {}
         () = left_alone.cancelled() => {}
     }
     told.cancel();
@@ -277,7 +319,7 @@ async fn unless_told_again<T>(
 ) -> Result<T, Ends> {
     tokio::select! {
         done = ending => Ok(done),
-        () = asked(terminate, interrupt) => {
+        () = shutdown_signal(terminate, interrupt) => {
             Err(Ends::with(FAILURE, anyhow!("told twice: ended at once")))
         }
     }
@@ -327,14 +369,6 @@ fn stdin_closed(matters: bool) -> CancellationToken {
 /// The address of the API in a line of [`welcome`].
 pub(super) fn url_in(line: &str) -> Option<String> {
     line.trim().strip_prefix("API")?.trim().strip_suffix("/v1").map(str::to_owned)
-}
-
-/// Returns when the process is told to end.
-pub(super) async fn asked(terminate: &mut Signal, interrupt: &mut Signal) {
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
 }
 
 /// Removes the file with the setup token once the cluster has an administrator: the token is void then.

@@ -5,7 +5,8 @@
 mod children;
 mod folders;
 
-use super::{Ends, FAILURE, serve};
+use super::exit::{Ends, FAILURE};
+use super::process::{print, shutdown_signal};
 use anyhow::{Context as _, anyhow};
 use children::{ChildEvent, Children};
 use clap::Args;
@@ -64,7 +65,7 @@ async fn run(dir: &Path, nodes: &[NodeFolder]) -> Result<(), Ends> {
     let failed = loop {
         let news = tokio::select! {
             news = children.next() => news,
-            () = serve::asked(&mut terminate, &mut interrupt) => break None,
+            () = shutdown_signal(&mut terminate, &mut interrupt) => break None,
         };
         match news {
             ChildEvent::Serves { at, url } => {
@@ -90,7 +91,7 @@ async fn run(dir: &Path, nodes: &[NodeFolder]) -> Result<(), Ends> {
     while children.running() > 0 {
         tokio::select! {
             _ = children.next() => {}
-            () = serve::asked(&mut terminate, &mut interrupt) => children.end_at_once(),
+            () = shutdown_signal(&mut terminate, &mut interrupt) => children.end_at_once(),
         }
     }
     failed.map_or(Ok(()), |error| Err(fails(error)))
@@ -98,7 +99,7 @@ async fn run(dir: &Path, nodes: &[NodeFolder]) -> Result<(), Ends> {
 
 /// Nobody may be reading: that is no reason to end the nodes.
 fn say(text: &str) -> Result<(), Ends> {
-    let _ = serve::print(text);
+    let _ = print(text);
     Ok(())
 }
 

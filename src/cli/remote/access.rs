@@ -1,23 +1,14 @@
 //! Which broker is asked, who vouches for it, and who asks: flags win over variables, those over
 //! the profile, and without any of them the broker of this folder is meant.
 
-use super::super::secrets::{secret_in, variable};
 use super::profile::{self, Profile};
+use crate::cli::env::{CA_VARIABLE, ENDPOINT_VARIABLE, TOKEN_VARIABLE};
+use crate::cli::secrets::{secret_in, variable};
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
 use std::path::{Path, PathBuf};
 use tertulia_client::Endpoint;
 use zeroize::Zeroizing;
-
-const ENDPOINT_VARIABLE: &str = "TERTULIA_ENDPOINT";
-const CA_VARIABLE: &str = "TERTULIA_CA";
-const TOKEN_VARIABLE: &str = "TERTULIA_TOKEN";
-/// The password of who logs in or registers.
-pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
-
-/// All variables of these verbs.
-pub(in crate::cli) const VARIABLES: [&str; 5] =
-    [ENDPOINT_VARIABLE, CA_VARIABLE, TOKEN_VARIABLE, PASSWORD_VARIABLE, profile::VARIABLE];
 
 /// Where a broker started in this folder is, if nobody said otherwise.
 const LOCAL: &str = "https://localhost:7420";

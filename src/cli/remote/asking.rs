@@ -1,9 +1,8 @@
 //! One question to the broker, whichever node answers it.
 
-use super::super::serve::print;
-use super::super::{Ends, FAILURE};
 use super::access::{Output, RemoteAccess, system_ca};
-use super::names;
+use crate::cli::exit::{Ends, FAILURE};
+use crate::cli::process::print;
 use anyhow::anyhow;
 use bytes::Bytes;
 use hyper::Method;
@@ -20,6 +19,8 @@ use tertulia_client::{
 
 /// How often all nodes are asked in turn, where some answer "later".
 const ROUNDS_MAX: u32 = 3;
+/// Edits up to which a name counts as a typo of another one.
+const EDITS_MAX: usize = 2;
 /// Bytes of a body for which another second is granted.
 const BYTES_PER_SECOND: usize = 256 << 10;
 
@@ -273,7 +274,7 @@ impl RemoteBroker {
     /// The end that a failure is, with what to do about a missing or ended login, or a misspelt name.
     pub(super) async fn explain(&mut self, failed: Failed) -> Ends {
         let path = self.last_path.clone();
-        if let Some(hint) = names::hint(self, &failed.code(), &path).await {
+        if let Some(hint) = not_found_hint(self, &failed.code(), &path).await {
             return anyhow!("{failed}\n  {hint}").into();
         }
         if failed.code() != "unauthenticated" {
@@ -304,4 +305,27 @@ impl RemoteBroker {
             Output::Table => print(shown(answer)),
         }
     }
+}
+
+/// Says which queue or topic a request to `path` did not find, and which one was probably meant.
+async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Option<String> {
+    let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
+    let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
+    let names = list_names(broker, &format!("{kind}s"), "").await;
+    let edits = names.iter().map(|other| (strsim::osa_distance(name, other), other));
+    Some(match edits.min().filter(|(edits, _)| *edits <= EDITS_MAX) {
+        Some((_, meant)) => format!("no {kind} is called {name}: did you mean {meant}?"),
+        None => format!("no {kind} is called {name}: `tertulia {kind} create {name}` makes it"),
+    })
+}
+
+/// The first page of the names that begin so; none if the broker does not tell.
+pub(super) async fn list_names(broker: &mut RemoteBroker, kind: &str, prefix: &str) -> Vec<String> {
+    let path = format!("/v1/{kind}?limit=500&prefix={prefix}");
+    let answer =
+        broker.ask(&Call::new(Method::GET, &path, Bytes::new()), true, Duration::ZERO).await;
+    let page: Value =
+        answer.ok().and_then(|it| serde_json::from_slice(&it.body).ok()).unwrap_or_default();
+    let items = page["items"].as_array().into_iter().flatten();
+    items.filter_map(|item| item["name"].as_str().map(str::to_owned)).collect()
 }

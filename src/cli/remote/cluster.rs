@@ -1,11 +1,11 @@
 //! `tertulia cluster …`: which nodes there are, and which of them are members.
 
-use super::super::Ends;
-use super::super::recovering::RecoverFlags;
 use super::asking::RemoteBroker;
 use super::order::CliRequest;
 use super::table::{Column, plain, table};
 use super::words::id;
+use crate::cli::exit::Ends;
+use crate::cli::recovering::RecoverFlags;
 use anyhow::anyhow;
 use bytes::Bytes;
 use clap::{Args, Subcommand};

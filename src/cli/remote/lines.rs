@@ -1,9 +1,9 @@
 //! `tertulia send --lines` and `--json-lines`: each line is a message, and many go in one request.
 
-use super::super::Ends;
 use super::asking::RemoteBroker;
 use super::progress::ProgressBar;
-use super::sending::{body_of, fresh_key, post};
+use super::send_request::{body_of, fresh_key, post};
+use crate::cli::exit::Ends;
 use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
 use std::fs::File;

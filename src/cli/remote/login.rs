@@ -1,12 +1,13 @@
 //! `tertulia login` and `tertulia logout`: a session, and the profile that remembers it.
 
-use super::super::secrets::{secret_in, typed};
-use super::super::serve::print;
-use super::super::{Ends, USAGE};
-use super::access::{AccessFlags, Output, PASSWORD_VARIABLE, RemoteAccess};
+use super::access::{AccessFlags, Output, RemoteAccess};
 use super::asking::RemoteBroker;
 use super::profile::Profile;
 use super::words::{name, seconds};
+use crate::cli::env::PASSWORD_VARIABLE;
+use crate::cli::exit::{Ends, USAGE};
+use crate::cli::process::print;
+use crate::cli::secrets::{secret_in, typed};
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use clap::Args;

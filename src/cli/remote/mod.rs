@@ -22,6 +22,7 @@ mod progress;
 mod queues;
 mod receiving;
 mod redriving;
+mod send_request;
 mod sending;
 mod settings;
 mod settling;
@@ -30,14 +31,12 @@ mod topics;
 mod users;
 mod words;
 
-use super::{Ends, FAILURE, recovering};
+use super::exit::{Ends, FAILURE};
+use super::recovering;
 use access::AccessFlags;
 use asking::RemoteBroker;
 use clap::{Args, Subcommand};
 use cluster::ClusterVerb;
-
-/// The variables of these verbs; no settings of a node.
-pub(super) use access::VARIABLES;
 
 /// What a verb asks, and whom.
 #[derive(Debug, Args)]

@@ -1,18 +1,10 @@
-//! The names of queues and topics: completed by the shell, and suggested after a typo.
+//! Shell completion for the names of queues and topics.
 
-use super::super::Ends;
-use super::super::serve::print;
-use super::asking::RemoteBroker;
-use bytes::Bytes;
+use super::asking::{RemoteBroker, list_names};
+use crate::cli::exit::Ends;
+use crate::cli::process::print;
 use clap::Args;
 use clap_complete::Shell;
-use hyper::Method;
-use serde_json::Value;
-use std::time::Duration;
-use tertulia_client::Call;
-
-/// Edits up to which a name counts as a typo of another one.
-const EDITS_MAX: usize = 2;
 
 /// For bash. It wraps the function that completes verbs and flags.
 const BASH: &str = r#"
@@ -70,33 +62,10 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
         return Ok(());
     }
     print(
-        list(broker, kind, &flags.word)
+        list_names(broker, kind, &flags.word)
             .await
             .iter()
             .map(|name| format!("{name}\n"))
             .collect::<String>(),
     )
-}
-
-/// Says which queue or topic a request to `path` did not find, and which one was probably meant.
-pub(super) async fn hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Option<String> {
-    let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
-    let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
-    let names = list(broker, &format!("{kind}s"), "").await;
-    let edits = names.iter().map(|other| (strsim::osa_distance(name, other), other));
-    Some(match edits.min().filter(|(edits, _)| *edits <= EDITS_MAX) {
-        Some((_, meant)) => format!("no {kind} is called {name}: did you mean {meant}?"),
-        None => format!("no {kind} is called {name}: `tertulia {kind} create {name}` makes it"),
-    })
-}
-
-/// The first page of the names that begin so; none if the broker does not tell.
-async fn list(broker: &mut RemoteBroker, kind: &str, prefix: &str) -> Vec<String> {
-    let path = format!("/v1/{kind}?limit=500&prefix={prefix}");
-    let answer =
-        broker.ask(&Call::new(Method::GET, &path, Bytes::new()), true, Duration::ZERO).await;
-    let page: Value =
-        answer.ok().and_then(|it| serde_json::from_slice(&it.body).ok()).unwrap_or_default();
-    let items = page["items"].as_array().into_iter().flatten();
-    items.filter_map(|item| item["name"].as_str().map(str::to_owned)).collect()
 }

@@ -1,8 +1,8 @@
 //! Most verbs are one request, and a way to tell its answer.
 
-use super::super::Ends;
 use super::asking::RemoteBroker;
 use super::table::{Column, record, table};
+use crate::cli::exit::Ends;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::io::IsTerminal as _;

@@ -3,8 +3,8 @@
 //! A pipe holds what is written into it whether or not anybody reads it. So a message counts as shown only when
 //! the pipe is empty again, and the next one is written after that: `head -3` takes three, and no more.
 
-use super::super::serve::print;
-use super::super::{Ends, FAILURE};
+use crate::cli::exit::{Ends, FAILURE};
+use crate::cli::process::print;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use std::io::{self, ErrorKind};

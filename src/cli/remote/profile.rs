@@ -3,7 +3,8 @@
 //! The certificate is kept itself, not its path: it holds from every folder, and a file that
 //! somebody else puts in its place later is not trusted.
 
-use super::super::secrets::variable;
+use crate::cli::env::PROFILE_VARIABLE;
+use crate::cli::secrets::variable;
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fs::{DirBuilder, File};
@@ -13,9 +14,6 @@ use std::path::{Path, PathBuf};
 use tertulia_client::Endpoint;
 use tertulia_node::folder;
 use zeroize::Zeroizing;
-
-/// Names another file.
-pub(super) const VARIABLE: &str = "TERTULIA_PROFILE";
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Profile {
@@ -42,14 +40,14 @@ pub(super) fn place(flag: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(path) = flag {
         return Ok(path.to_owned());
     }
-    if let Some(path) = variable(VARIABLE) {
+    if let Some(path) = variable(PROFILE_VARIABLE) {
         return Ok(path.into());
     }
     // A relative folder there is to be ignored, as its specification says.
     let settings = variable("XDG_CONFIG_HOME").map(PathBuf::from).filter(|p| p.is_absolute());
     let settings = settings.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".config")));
     let settings = settings.ok_or_else(|| {
-        anyhow!("there is no HOME to keep a profile in; name a file with --profile or {VARIABLE}")
+        anyhow!("there is no HOME to keep a profile in; name a file with --profile or {PROFILE_VARIABLE}")
     })?;
     Ok(settings.join("tertulia/profile.json"))
 }

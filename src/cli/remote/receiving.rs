@@ -1,15 +1,15 @@
 //! `tertulia receive`: once, or on and on.
 
-use super::super::serve::{asked, print};
-use super::super::{Ends, FAILURE, NOTHING};
 use super::access::Output;
 use super::asking::{Failed, RemoteBroker};
 use super::last_received::LastReceived;
 use super::output::{show, show_aside, unread};
-use super::sending::fresh_key;
+use super::send_request::fresh_key;
 use super::settling::{complaint, each, verdicts};
 use super::table::{harmless, record};
 use super::words::{Source, seconds};
+use crate::cli::exit::{Ends, FAILURE, NOTHING};
+use crate::cli::process::{print, shutdown_signal};
 use anyhow::anyhow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -219,7 +219,7 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), E
         tokio::select! {
             ended = &mut following => return ended,
             () = &mut unread, if !stop.is_cancelled() => stop.cancel(),
-            () = asked(&mut terminate, &mut interrupt) => {
+            () = shutdown_signal(&mut terminate, &mut interrupt) => {
                 if stop.is_cancelled() {
                     return Err(anyhow!("told twice: ended at once").into());
                 }

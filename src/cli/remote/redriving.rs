@@ -1,9 +1,9 @@
 //! `tertulia redrive`: dead letters go back to where they died, batch after batch.
 
-use super::super::Ends;
 use super::asking::RemoteBroker;
 use super::progress::ProgressBar;
 use super::words::{Source, id};
+use crate::cli::exit::Ends;
 use clap::Args;
 use hyper::Method;
 use serde_json::json;

@@ -1,25 +1,19 @@
 //! `tertulia send` and `tertulia publish`: a message on its way in, stored once however often it has
 //! to be sent.
 
-use super::super::{Ends, USAGE};
-use super::asking::{Failed, RemoteBroker};
+use super::asking::RemoteBroker;
 use super::lines::LineFormat;
+use super::send_request::{body_of, fresh_key, post};
 use super::words::{name, pair, seconds};
+use crate::cli::exit::{Ends, USAGE};
 use anyhow::{Context as _, anyhow, bail};
-use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use bytes::Bytes;
 use clap::Args;
-use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{IsTerminal as _, Read};
 use std::path::PathBuf;
-use std::time::Duration;
 use tertulia_base::limits;
-use tertulia_base::rng::{Rng, SystemRng};
-use tertulia_client::Call;
 
 /// Lines of a body from which on a person is told that they are one message.
 const MANY_LINES: usize = 100;
@@ -159,37 +153,6 @@ async fn store(
             Err(ends)
         }
     }
-}
-
-/// Sends messages under a key. One that the user has not chosen is left out where the queue takes none.
-pub(super) async fn post(
-    broker: &mut RemoteBroker,
-    path: &str,
-    messages: &[&Value],
-    (key, is_chosen): (&str, bool),
-) -> Result<Value, Failed> {
-    let body = Bytes::from(json!({ "messages": messages }).to_string());
-    let keyed = Call { key: Some(key), ..Call::new(Method::POST, path, body) };
-    let mut stored = broker.ask(&keyed, true, Duration::ZERO).await;
-    if !is_chosen && stored.as_ref().is_err_and(Failed::wants_no_key) {
-        // So a second try could store it twice.
-        let bare = Call { key: None, ..keyed };
-        stored = broker.ask(&bare, false, Duration::ZERO).await;
-    }
-    Ok(serde_json::from_slice(&stored?.body).unwrap_or_default())
-}
-
-/// A message that is this body: as text if it is text.
-pub(super) fn body_of(bytes: Vec<u8>) -> Value {
-    match String::from_utf8(bytes) {
-        Ok(text) => json!({ "body": text }),
-        Err(other) => json!({ "body_base64": STANDARD.encode(other.as_bytes()) }),
-    }
-}
-
-/// A name that nobody else gives to a request.
-pub(super) fn fresh_key() -> String {
-    URL_SAFE_NO_PAD.encode((&SystemRng as &dyn Rng).bytes::<16>())
 }
 
 impl MessageFlags {

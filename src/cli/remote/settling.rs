@@ -3,10 +3,10 @@
 //! All go by the route that takes many receipts in its body: so no receipt is in a URL, which
 //! proxies write into their logs.
 
-use super::super::{Ends, USAGE};
 use super::asking::RemoteBroker;
 use super::last_received::LastReceived;
 use super::words::{Source, id, seconds};
+use crate::cli::exit::{Ends, USAGE};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use hyper::Method;

@@ -1,12 +1,12 @@
 //! `tertulia user`.
 
-use super::super::Ends;
-use super::super::secrets::{secret_in, secret_of, typed, typed_twice};
-use super::access::PASSWORD_VARIABLE;
 use super::asking::RemoteBroker;
 use super::order::CliRequest;
 use super::table::Column;
 use super::words::{name, query};
+use crate::cli::env::PASSWORD_VARIABLE;
+use crate::cli::exit::Ends;
+use crate::cli::secrets::{secret_in, secret_of, typed, typed_twice};
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde_json::{Value, json};

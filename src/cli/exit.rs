@@ -1,0 +1,30 @@
+//! Exit codes, and the error type that carries one.
+
+/// The command failed.
+pub(super) const FAILURE: u8 = 1;
+/// The command line is invalid. `bench` also uses it when messages were lost.
+pub(super) const USAGE: u8 = 2;
+/// The configuration is invalid.
+pub(super) const CONFIGURATION: u8 = 3;
+/// The data directory is in use, or was created with another secret.
+pub(super) const FOLDER: u8 = 4;
+/// There was no message to receive.
+pub(super) const NOTHING: u8 = 5;
+
+/// A fatal error with its exit code.
+pub(super) struct Ends {
+    pub(super) code: u8,
+    pub(super) error: anyhow::Error,
+}
+
+impl Ends {
+    pub(super) fn with(code: u8, error: impl Into<anyhow::Error>) -> Self {
+        Self { code, error: error.into() }
+    }
+}
+
+impl From<anyhow::Error> for Ends {
+    fn from(error: anyhow::Error) -> Self {
+        Self { code: FAILURE, error }
+    }
+}
