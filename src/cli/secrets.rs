@@ -53,8 +53,8 @@ pub(super) fn typed(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
         bail!("there is no terminal to ask for the password; see --password-file");
     };
-    // Silent before it asks, so that nobody is too fast. Ctrl-C ends the process, and then the
-    // shell puts its terminal right.
+    // Echo goes off before the prompt appears, or a script that types at once would expose the password.
+    // The `rpassword` crate (8.0) prompts first. After Ctrl-C the shell restores the terminal.
     let before = tcgetattr(&terminal)?;
     let mut silent = before.clone();
     silent.local_modes.remove(LocalModes::ECHO);

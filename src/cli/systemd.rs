@@ -1,6 +1,7 @@
 //! Tells systemd whether the node is ready, and if not, why (`sd_notify(3)`).
 //!
-//! The protocol is one datagram of text; its manual asks programs to send that themselves.
+//! The protocol is one datagram of text. The `sd-notify` crate (0.5) does not support abstract socket addresses,
+//! and blocks while the socket is full.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;

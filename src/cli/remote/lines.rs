@@ -1,10 +1,11 @@
 //! `tertulia send --lines` and `--json-lines`: each line is a message, and many go in one request.
 
 use super::asking::RemoteBroker;
-use super::progress::ProgressBar;
+use super::progress::progress_bar;
 use super::send_request::{body_of, fresh_key, post};
 use crate::cli::exit::Ends;
 use anyhow::{Context as _, anyhow};
+use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -52,7 +53,13 @@ pub(super) async fn send(
         .transpose()?;
     let whole = file.as_ref().and_then(|file| file.metadata().ok()).map(|it| it.len());
     let mut lines = read_aside(file);
-    let mut sender = LineSender { broker, path, bar: ProgressBar::new(), stored: 0, failed: 0 };
+    let mut sender = LineSender {
+        broker,
+        path,
+        bar: progress_bar(whole.filter(|bytes| *bytes > 0)),
+        stored: 0,
+        failed: 0,
+    };
     let (mut number, mut read_bytes) = (0, 0);
     // A request takes the lines that are there: one that comes alone does not wait for others.
     while let Some(first) = lines.recv().await {
@@ -69,7 +76,8 @@ pub(super) async fn send(
         }
         sender.store(&batch).await?;
         read_bytes += bytes as u64;
-        sender.bar.show(read_bytes, whole, &format!("{} stored", sender.stored));
+        sender.bar.set_position(read_bytes);
+        sender.bar.set_message(format!("{} stored", sender.stored));
     }
     let LineSender { broker, bar, stored, failed, .. } = sender;
     drop(bar);
@@ -133,8 +141,7 @@ impl LineSender<'_> {
     fn fail(&mut self, number: u64, why: &str) {
         self.failed += 1;
         if self.failed <= NAMED_MAX {
-            self.bar.wipe();
-            eprintln!("line {number}: {why}");
+            self.bar.suspend(|| eprintln!("line {number}: {why}"));
         }
     }
 

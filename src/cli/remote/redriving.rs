@@ -1,7 +1,7 @@
 //! `tertulia redrive`: dead letters go back to where they died, batch after batch.
 
 use super::asking::RemoteBroker;
-use super::progress::ProgressBar;
+use super::progress::progress_bar;
 use super::words::{Source, id};
 use crate::cli::exit::Ends;
 use clap::Args;
@@ -39,7 +39,8 @@ pub(super) struct RedriveFlags {
 
 /// `tertulia redrive`.
 pub(super) async fn redrive(broker: &mut RemoteBroker, flags: RedriveFlags) -> Result<(), Ends> {
-    let (path, bar, began) = (flags.source.path("redrives"), ProgressBar::new(), Instant::now());
+    let (path, bar, began) =
+        (flags.source.path("redrives"), progress_bar(Some(u64::MAX)), Instant::now());
     let batch = flags.rate.map_or(BATCH, |rate| rate.div_ceil(10).min(BATCH));
     let (mut moved, mut whole) = (0, flags.max.unwrap_or(u64::MAX));
     let mut answer = loop {
@@ -57,7 +58,9 @@ pub(super) async fn redrive(broker: &mut RemoteBroker, flags: RedriveFlags) -> R
         moved += count("moved_count");
         // Messages that die again meanwhile must not keep this going for ever.
         whole = whole.min(moved + count("remaining_count"));
-        bar.show(moved, Some(whole), &format!("{moved} of {whole}"));
+        bar.set_length(whole);
+        bar.set_position(moved);
+        bar.set_message(format!("{moved} of {whole}"));
         if moved >= whole || !flags.ids.is_empty() {
             break answer;
         }

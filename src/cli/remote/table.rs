@@ -1,7 +1,8 @@
 //! Answers as text for people: aligned, plain, and without the power to move a terminal's cursor.
 
 use serde_json::Value;
-use std::fmt::Write as _;
+use std::io::Write as _;
+use tabwriter::TabWriter;
 
 /// A column: its head, and where its values are in an item.
 pub(super) type Column = (&'static str, &'static str);
@@ -33,23 +34,14 @@ pub(super) fn record(fields: &[&str], of: &Value) -> String {
     aligned(rows)
 }
 
+/// Cells contain no tabs or newlines, because [`plain`] escapes control characters.
 fn aligned(rows: Vec<Vec<String>>) -> String {
-    let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
-    for row in &rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.chars().count());
-        }
+    let mut writer = TabWriter::new(Vec::new()).minwidth(0).padding(2);
+    for row in rows {
+        writeln!(writer, "{}", row.join("\t")).expect("writing to a vector succeeds");
     }
-    let mut text = String::new();
-    for row in &rows {
-        let mut line = String::new();
-        for (width, cell) in widths.iter().zip(row) {
-            let _ = write!(line, "{cell:width$}  ");
-        }
-        text += line.trim_end();
-        text.push('\n');
-    }
-    text
+    let bytes = writer.into_inner().expect("writing to a vector succeeds");
+    String::from_utf8_lossy(&bytes).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
 }
 
 /// A value in a cell.

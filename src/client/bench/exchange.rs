@@ -1,10 +1,10 @@
 //! What the tasks of a run share, and a request with its retries.
 
-use super::histogram::Histogram;
 use super::history::History;
 use super::ledger::MessageLedger;
 use super::pace::RunClock;
 use super::plan::Plan;
+use super::report::Latencies;
 use crate::{Call, Client, ClientAnswer, Connection, Failure, Problem, pause};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,9 +22,9 @@ const GRACE_NS: u64 = 5_000_000_000;
 #[derive(Default)]
 pub(super) struct Measurements {
     /// Time from when a send was due to its answer, for sends that stored something.
-    pub send: Histogram,
+    pub send: Latencies,
     /// Time from when a message's send was due to its first receipt by a consumer.
-    pub end_to_end: Histogram,
+    pub end_to_end: Latencies,
     /// Sends that stored something.
     pub requests: u64,
     /// Messages acknowledged to producers.

@@ -12,7 +12,6 @@
 pub mod body;
 mod consumer;
 mod exchange;
-pub mod histogram;
 pub mod history;
 pub mod ledger;
 pub mod pace;

@@ -1,7 +1,7 @@
 //! What a run comes to: as text for people, as one JSON object for programs.
 
-use super::histogram::Histogram;
 use super::ledger::Balance;
+use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,14 +15,30 @@ pub struct Quantiles {
     max: f64,
 }
 
+/// A histogram of durations in nanoseconds, accurate to three significant digits.
+pub struct Latencies(Histogram<u64>);
+
+impl Default for Latencies {
+    fn default() -> Self {
+        Self(Histogram::new_with_max(u64::MAX, 3).expect("the precision is supported"))
+    }
+}
+
+impl Latencies {
+    /// Adds one duration.
+    pub fn record(&mut self, ns: u64) {
+        self.0.saturating_record(ns);
+    }
+}
+
 impl Quantiles {
-    /// Reads them off.
+    /// The quantiles of a histogram; all are 0 if it is empty.
     #[must_use]
-    pub fn of(histogram: &Histogram) -> Self {
+    pub fn of(Latencies(histogram): &Latencies) -> Self {
         // To the microsecond: more digits would claim too much.
         let ms = |ns: u64| ns.div_ceil(1_000) as f64 / 1_000.0;
-        let at = |per_mille| ms(histogram.quantile_ns(per_mille));
-        Self { p50: at(500), p99: at(990), p999: at(999), max: ms(histogram.max_ns()) }
+        let at = |quantile| ms(histogram.value_at_quantile(quantile));
+        Self { p50: at(0.5), p99: at(0.99), p999: at(0.999), max: ms(histogram.max()) }
     }
 }
 
@@ -258,12 +274,13 @@ mod tests {
 
     #[test]
     fn times_are_milliseconds() {
-        let mut histogram = Histogram::default();
+        let mut histogram = Latencies::default();
+        assert_eq!(Quantiles::of(&histogram).p99, 0.0);
         (1..=1000).for_each(|n| histogram.record(n * 1_000_000));
         let quantiles = Quantiles::of(&histogram);
         assert!((500.0..504.0).contains(&quantiles.p50), "{quantiles:?}");
-        assert!((999.0..=1000.0).contains(&quantiles.p999), "{quantiles:?}");
-        assert_eq!(quantiles.max, 1000.0);
+        assert!((999.0..1000.0).contains(&quantiles.p999), "{quantiles:?}");
+        assert!((1000.0..1001.0).contains(&quantiles.max), "{quantiles:?}");
         assert_eq!(per_second(1, 0.0), 0.0);
         assert_eq!(per_second(10, 4.0), 2.5);
     }
