@@ -4,6 +4,7 @@ use crate::dto::messages::{ReceiveRequest, SendRequest};
 use crate::dto::queues::QueueConfig;
 use crate::dto::sessions::SessionRequest;
 use crate::dto::settlements::{SettlementAction, SettlementRequest};
+use crate::dto::subscriptions::SubscriptionConfig;
 use tertulia_broker as broker;
 
 /// Code and first field of the problem with a body; `None` when it is valid.
@@ -57,6 +58,17 @@ fn a_wrong_shape_names_its_field() {
     assert_wrong::<ReceiveRequest>(r#"{"auto_ack": "yes"}"#, "validation", "auto_ack");
     assert_wrong::<QueueConfig>(r#"{"delay": 1}"#, "validation", "delay");
     assert_wrong::<QueueConfig>(r#"{"ordering": "fifo"}"#, "validation", "ordering");
+    let repeated = r#"{"paused": true, "paused": false}"#;
+    assert_wrong::<QueueConfig>(repeated, "validation", "paused");
+    assert_wrong::<SubscriptionConfig>(repeated, "validation", "paused");
+    assert_wrong::<SubscriptionConfig>(
+        r#"{"start": "new", "start": "new"}"#,
+        "validation",
+        "start",
+    );
+    assert_wrong::<SubscriptionConfig>(r#"{"filter": {"key": "a"}}"#, "validation", "filter.key");
+    assert_wrong::<SubscriptionConfig>(r#"{"replicas": 1}"#, "validation", "replicas");
+    assert_wrong::<QueueConfig>(r#"{"lease_seconds": 4294967297}"#, "validation", "lease_seconds");
     assert_wrong::<QueueConfig>(r#"{"paused": 1}"#, "validation", "paused");
     assert_wrong::<QueueConfig>(r#"{"max_bytes": 1e-3}"#, "validation", "max_bytes");
 }

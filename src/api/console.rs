@@ -3,8 +3,11 @@
 //! It is a client of `/v1` like any other: the node has no route and no kind of session for it alone.
 
 use super::file::File;
+use crate::dto::settings::SCHEMAS;
 use poem::http::HeaderValue;
 use poem::{Route, get};
+use serde_json::{Value, json};
+use tertulia_protocol::settings::{Kind, Setting};
 
 /// Only the console's own files, and calls to this node. No other page may frame it.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
@@ -36,10 +39,32 @@ fn joined(files: &[(&str, &str)]) -> String {
     lines.filter(|line| !line.starts_with("import ") || line.contains("./vendor/")).collect()
 }
 
+/// The string literal in `settings.js` that stands for the settings table.
+const SETTINGS_PLACEHOLDER: &str = "\"$SETTINGS\"";
+
+/// All modules, with the settings table filled in. It is far smaller than the OpenAPI document, and saves a request.
+fn script() -> String {
+    let describe = |setting: &Setting| {
+        let mut row = match setting.kind {
+            Kind::Integer { min, max, unit } => json!({ "kind": unit, "min": min, "max": max }),
+            Kind::Boolean => json!({ "kind": "flag" }),
+            Kind::QueueName => json!({ "kind": "queue" }),
+            Kind::Choice { values, .. } => json!({ "kind": "choice", "values": values }),
+        };
+        row["name"] = setting.name.into();
+        row["immutable"] = setting.immutable.into();
+        row
+    };
+    let tables =
+        SCHEMAS.map(|(name, settings)| (name, settings.iter().map(describe).collect::<Value>()));
+    let literal = Value::from(Value::from_iter(tables).to_string()).to_string();
+    joined(MODULES).replace(SETTINGS_PLACEHOLDER, &literal)
+}
+
 /// Adds the routes of the console's files.
 pub(super) fn routes(route: Route) -> Route {
     let others = OTHERS.iter().map(|(name, text)| (*name, (*text).to_owned()));
-    let files = others.chain([("all.js", joined(MODULES)), ("all.css", joined(STYLES))]);
+    let files = others.chain([("all.js", script()), ("all.css", joined(STYLES))]);
     files.fold(route, |route, (name, text)| {
         let (path, content_type) = match name.rsplit('.').next() {
             Some("html") => ("/".to_owned(), "text/html; charset=utf-8"),
@@ -70,6 +95,26 @@ mod tests {
         found.retain(|name| name.contains('.') && !name.ends_with(".md") && !name.ends_with(".ts"));
         let served = [MODULES, STYLES, OTHERS].concat();
         assert_eq!(found, served.iter().map(|(name, _)| (*name).to_owned()).collect());
+    }
+
+    #[test]
+    fn every_setting_reaches_the_console_and_has_labels() {
+        let script = script();
+        for setting in SCHEMAS.iter().flat_map(|(_, settings)| *settings) {
+            let name = setting.name;
+            assert!(script.contains(&format!(r#"\"name\":\"{name}\""#)), "{name}");
+            let mut keys = vec![format!("setting.{name}"), format!("hint.{name}")];
+            if let Kind::Choice { values, .. } = setting.kind {
+                keys.extend(values.iter().map(|value| format!("{name}.{value}")));
+            }
+            // It has a button instead of a form field.
+            for key in keys.iter().filter(|_| name != "paused") {
+                assert!(
+                    script.contains(&format!("\"{key}\":")),
+                    "add {key:?} to texts-messages.js"
+                );
+            }
+        }
     }
 
     #[test]

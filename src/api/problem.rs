@@ -262,9 +262,8 @@ fn from_state(refusal: Refusal) -> Problem {
             Problem::new(codes::NAME_TAKEN, format!("another {what} has this name"))
         }
         Refusal::ConfigDiffers(differences) => {
-            let message = |d: &tertulia_broker::refusal::Difference| {
-                format!("wanted {}, is {}", d.wanted, d.actual)
-            };
+            let message =
+                |d: &tertulia_broker::Difference| format!("wanted {}, is {}", d.wanted, d.actual);
             let errors = differences
                 .iter()
                 .map(|d| FieldError {

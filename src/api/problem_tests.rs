@@ -1,6 +1,6 @@
 use super::*;
+use tertulia_broker::Difference;
 use tertulia_broker::cluster::layout::AtRisk;
-use tertulia_broker::refusal::Difference;
 
 fn every_refusal() -> Vec<(Refusal, &'static str)> {
     let fault = Fault { field: "a".into(), message: "b".into(), code: "c" };

@@ -144,19 +144,10 @@ pub const LINK_HOPS_MAX: u8 = 8;
 pub const WAIT_SECONDS_MAX: i32 = 30;
 /// Seconds of a lease.
 pub const LEASE_SECONDS_MAX: i32 = 43_200;
-/// Seconds of a lease where the queue says nothing else.
-pub const LEASE_SECONDS_DEFAULT: i32 = 30;
-/// Seconds for which the broker renews the lease of a pushed message, by default; at most
-/// [`LEASE_SECONDS_MAX`]. Metric `tertulia_leases_renewed_total`.
-pub const RENEWAL_SECONDS_DEFAULT: i32 = 1_800;
 /// Bytes of one message's body, attributes and content type, at most.
 pub const MESSAGE_BYTES_MAX: i32 = 16 << 20;
-/// Bytes of one message's body, attributes and content type, by default.
-pub const MESSAGE_BYTES_DEFAULT: i32 = 1 << 20;
 /// Copies of a stream, at most.
 pub const REPLICAS_MAX: i32 = 7;
-/// Copies of a stream where the queue says nothing else.
-pub const REPLICAS_DEFAULT: i32 = 3;
 /// Attributes of one message.
 pub const ATTRIBUTES_MAX: usize = 32;
 /// Bytes of one attribute's value.
@@ -173,31 +164,6 @@ pub const CONTENT_TYPE_CHARS_MAX: usize = 255;
 pub const ROUTING_KEY_CHARS_MAX: usize = 255;
 /// Words of a pattern of routing keys; below 32, as each takes a bit.
 pub const PATTERN_WORDS_MAX: usize = 16;
-/// Messages of one reader under lease at once, as far as its `max_in_flight` may go; above that
-/// setting 429 `in-flight-limit`. Metric `tertulia_in_flight_refused_total`.
-pub const IN_FLIGHT_MAX: i32 = 1_000_000;
-/// Messages of one reader under lease at once, by default.
-pub const IN_FLIGHT_DEFAULT: i32 = 120_000;
-/// Seconds for which a queue keeps a message, at least.
-pub const RETENTION_SECONDS_MIN: i32 = 60;
-/// Seconds for which a queue keeps a message, at most: ten years. No delay is longer than that either.
-pub const RETENTION_SECONDS_MAX: i32 = 315_360_000;
-/// Seconds for which a queue keeps a message, by default: two weeks.
-pub const RETENTION_SECONDS_DEFAULT: i32 = 1_209_600;
-/// Failures after which a message becomes a dead letter, at most; with 0 none does.
-pub const FAILURES_MAX: i32 = 1_000;
-/// Failures after which a message becomes a dead letter, by default.
-pub const FAILURES_DEFAULT: i32 = 10;
-/// Seconds of the back-off after a failure.
-pub const BACKOFF_SECONDS_MAX: i32 = 86_400;
-/// Seconds of the back-off after a first failure, by default.
-pub const BACKOFF_MIN_SECONDS_DEFAULT: i32 = 1;
-/// Seconds of the longest back-off after a failure, by default.
-pub const BACKOFF_SECONDS_DEFAULT: i32 = 600;
-/// Seconds for which the key of a send may be remembered; with 0 keys are refused.
-pub const DEDUP_SECONDS_MAX: i32 = 604_800;
-/// Seconds for which the key of a send is remembered, by default.
-pub const DEDUP_SECONDS_DEFAULT: i32 = 600;
 /// Bytes of all messages of one queue or topic, as far as its `max_bytes` may go: the largest whole
 /// number that every JSON reader keeps exactly. Above that setting 429 `quota`.
 pub const STREAM_BYTES_MAX: i64 = (1 << 53) - 1;

@@ -42,12 +42,11 @@ pub use messages::sources::{Address, Source};
 pub use messages::usage::Usage;
 pub use objects::deletions::{Deleted, Messages};
 pub use objects::ownership::Owned;
-pub use objects::queues::QueueChange;
 pub use objects::subscriptions::SubscriptionChange;
-pub use objects::topics::TopicChange;
-pub use refusal::{Difference, Fault, Outcome, Refusal};
+pub use refusal::{Fault, Outcome, Refusal};
 pub use tertulia_protocol::message::envelope::{Body, Content, DeathReason, Died, Reason};
 pub use tertulia_protocol::op::ReleaseOutcome;
+pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, TopicChange};
 
 use access::Access;
 use backlogs::Backlogs;

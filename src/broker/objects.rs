@@ -3,9 +3,7 @@
 pub mod deletions;
 pub mod grants;
 pub(super) mod ownership;
-pub(super) mod queue_settings;
 pub mod queues;
-pub(super) mod settings;
 pub mod subscriptions;
 pub mod topics;
 

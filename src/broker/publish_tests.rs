@@ -5,9 +5,9 @@
 use super::messages::stats::TopicStats;
 use super::testing::{broker, broker_and_clock, user};
 use super::{
-    Action, Body, Broker, Caller, Durability, OutgoingMessage, QueueChange, Reason, ReceiveRequest,
-    ReceivedMessage, Refusal, ReleaseOutcome, SendStatus, Settlement, Source, SubscriptionChange,
-    TopicChange,
+    Action, Body, Broker, Caller, DeliveryChange, Durability, OutgoingMessage, QueueChange, Reason,
+    ReceiveRequest, ReceivedMessage, Refusal, ReleaseOutcome, SendStatus, Settlement, Source,
+    SubscriptionChange, TopicChange,
 };
 use std::sync::Arc;
 use tertulia_protocol::record::Start;
@@ -148,8 +148,11 @@ async fn g14_the_dead_leave_for_the_queue_that_was_named_or_stay() {
     let ana = news(&broker).await;
     broker.objects.put_queue(&ana, "graves", QueueChange::default()).await.unwrap();
     let mortal = SubscriptionChange {
-        max_failures: Some(1),
-        dead_letter: Some("graves".into()),
+        delivery: DeliveryChange {
+            max_failures: Some(1),
+            dead_letter: Some("graves".into()),
+            ..Default::default()
+        },
         ..SubscriptionChange::default()
     };
     subscribe(&broker, &ana, "mortal", mortal).await;

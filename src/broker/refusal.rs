@@ -2,6 +2,7 @@
 
 use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;
+use tertulia_protocol::settings::{Difference, Violation};
 
 /// The name is new, or its deletion began and was refused: the client has to try again.
 pub(super) const CHANGED: Refusal = Refusal::Overloaded { why: "it has just changed" };
@@ -184,17 +185,6 @@ pub struct Fault {
     pub code: &'static str,
 }
 
-/// A setting that is not as it was asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
-    /// Its name.
-    pub field: &'static str,
-    /// As asked for.
-    pub wanted: String,
-    /// As it is.
-    pub actual: String,
-}
-
 /// What is known of an operation that was not confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -208,6 +198,13 @@ impl Refusal {
     /// One wrong field.
     pub(crate) fn invalid(field: &str, code: &'static str, message: impl Into<String>) -> Self {
         Self::Invalid(vec![Fault::new(field, code, message)])
+    }
+}
+
+impl From<Vec<Violation>> for Refusal {
+    fn from(violations: Vec<Violation>) -> Self {
+        let fault = |it: Violation| Fault::new(it.field, it.code, it.message);
+        Self::Invalid(violations.into_iter().map(fault).collect())
     }
 }
 

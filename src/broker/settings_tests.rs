@@ -1,28 +1,12 @@
 //! What the settings of a queue may be, and what each of them does to its messages.
 #![allow(clippy::unwrap_used)]
-use super::objects::queue_settings::{DEFAULTS, QueueChange};
 use super::testing::*;
 use super::*;
-use tertulia_protocol::record::{Ordering, QueueConfig};
+use tertulia_protocol::settings::{Change as _, Ordering, QueueConfig};
 
-const NONE: QueueChange = QueueChange {
-    lease_seconds: None,
-    max_message_bytes: None,
-    replicas: None,
-    retention_seconds: None,
-    delay_seconds: None,
-    max_failures: None,
-    backoff_min_seconds: None,
-    backoff_max_seconds: None,
-    dedup_seconds: None,
-    max_in_flight: None,
-    max_bytes: None,
-    ordering: None,
-    dead_letter: None,
-    paused: None,
-    max_renewal_seconds: None,
-    dead_letter_expired: None,
-};
+fn none() -> QueueChange {
+    QueueChange::default()
+}
 
 /// All settings at their minimum, and at their maximum.
 fn ends() -> [QueueChange; 2] {
@@ -39,10 +23,10 @@ fn ends() -> [QueueChange; 2] {
         max_in_flight: Some(1),
         max_bytes: Some(0),
         ordering: Some(Ordering::BestEffort),
-        dead_letter: None,
         paused: Some(false),
         max_renewal_seconds: Some(0),
         dead_letter_expired: Some(false),
+        ..none()
     };
     let most = QueueChange {
         lease_seconds: Some(43_200),
@@ -57,34 +41,12 @@ fn ends() -> [QueueChange; 2] {
         max_in_flight: Some(1_000_000),
         max_bytes: Some(9_007_199_254_740_991),
         ordering: Some(Ordering::Group),
-        dead_letter: None,
         paused: Some(true),
         max_renewal_seconds: Some(43_200),
         dead_letter_expired: Some(true),
+        ..none()
     };
     [least, most]
-}
-
-/// A change that names every setting of a queue, with its current value.
-fn asked(config: &QueueConfig) -> QueueChange {
-    QueueChange {
-        lease_seconds: Some(config.lease_seconds),
-        max_message_bytes: Some(config.max_message_bytes),
-        replicas: Some(config.replicas),
-        retention_seconds: Some(config.retention_seconds),
-        delay_seconds: Some(config.delay_seconds),
-        max_failures: Some(config.max_failures),
-        backoff_min_seconds: Some(config.backoff_min_seconds),
-        backoff_max_seconds: Some(config.backoff_max_seconds),
-        dedup_seconds: Some(config.dedup_seconds),
-        max_in_flight: Some(config.max_in_flight),
-        max_bytes: Some(config.max_bytes),
-        ordering: Some(config.ordering),
-        dead_letter: config.dead_letter.clone(),
-        paused: Some(config.paused),
-        max_renewal_seconds: Some(config.max_renewal_seconds),
-        dead_letter_expired: Some(config.dead_letter_expired),
-    }
 }
 
 async fn queue(given: QueueChange) -> (Arc<Broker>, Arc<TestClock>, Caller) {
@@ -153,25 +115,25 @@ async fn every_setting_is_kept_as_given_and_matches_what_it_is() {
     for given in ends() {
         let (broker, _, ana) = queue(given.clone()).await;
         let made = broker.objects.get_queue(&ana, "q").await.unwrap();
-        assert_eq!(asked(&made.value.config), given);
+        assert_eq!(given.differences(&made.value.config), []);
+        assert_eq!(given.create().unwrap(), made.value.config);
         // A client may put back the settings that a response shows.
         assert_eq!(broker.objects.put_queue(&ana, "q", given).await.unwrap(), (false, made));
     }
-    assert_eq!(NONE, QueueChange::default());
-    assert_eq!(NONE.over(DEFAULTS), DEFAULTS);
+    assert_eq!(none().create().unwrap(), QueueConfig::default());
 }
 
 #[test]
 fn each_number_has_a_least_and_a_most() {
     let [least, most] = ends();
-    least.check().unwrap();
-    most.check().unwrap();
+    least.validate().unwrap();
+    most.validate().unwrap();
     let less = |n: Option<i32>| n.map(|n| n - 1);
     let more = |n: Option<i32>| n.map(|n| n + 1);
     macro_rules! beyond {
         ($($field:ident),*) => {[$(
-            (QueueChange { $field: less(least.$field), ..NONE }, stringify!($field)),
-            (QueueChange { $field: more(most.$field), ..NONE }, stringify!($field)),
+            (QueueChange { $field: less(least.$field), ..none() }, stringify!($field)),
+            (QueueChange { $field: more(most.$field), ..none() }, stringify!($field)),
         )*]};
     }
     let beyond = beyond!(
@@ -188,18 +150,19 @@ fn each_number_has_a_least_and_a_most() {
         max_renewal_seconds
     );
     for (given, field) in beyond {
-        assert_eq!(fault(&given.check().unwrap_err()), field, "{given:?}");
+        assert_eq!(given.validate().unwrap_err()[0].field, field, "{given:?}");
     }
     for bytes in [-1, 1 << 53] {
-        let given = QueueChange { max_bytes: Some(bytes), ..NONE };
-        assert_eq!(fault(&given.check().unwrap_err()), "max_bytes");
+        let given = QueueChange { max_bytes: Some(bytes), ..none() };
+        assert_eq!(given.validate().unwrap_err()[0].field, "max_bytes");
     }
 }
 
 #[test]
 fn what_differs_is_told_field_by_field() {
     let [_, most] = ends();
-    let differing = most.differences(&DEFAULTS);
+    let defaults = QueueConfig::default();
+    let differing = most.differences(&defaults);
     let told: Vec<_> = differing.iter().map(|it| (it.field, &*it.wanted, &*it.actual)).collect();
     let all = [
         ("lease_seconds", "43200", "30"),
@@ -213,14 +176,14 @@ fn what_differs_is_told_field_by_field() {
         ("dedup_seconds", "604800", "600"),
         ("max_in_flight", "1000000", "120000"),
         ("max_bytes", "9007199254740991", "0"),
-        ("max_renewal_seconds", "43200", "1800"),
         ("ordering", "group", "best_effort"),
         ("paused", "true", "false"),
+        ("max_renewal_seconds", "43200", "1800"),
         ("dead_letter_expired", "true", "false"),
     ];
     assert_eq!(told, all);
-    assert_eq!(asked(&DEFAULTS).differences(&DEFAULTS), []);
-    assert_eq!(NONE.differences(&DEFAULTS), []);
+    assert_eq!(QueueChange::from_config(&defaults).differences(&defaults), []);
+    assert_eq!(none().differences(&defaults), []);
 }
 
 #[tokio::test]
@@ -230,13 +193,13 @@ async fn settings_that_exclude_each_other_are_refused_as_they_would_be() {
         retention_seconds: Some(1_000),
         backoff_min_seconds: Some(5),
         backoff_max_seconds: Some(50),
-        ..NONE
+        ..none()
     })
     .await;
-    let delay = QueueChange { delay_seconds: Some(1_001), ..NONE };
-    let retention = QueueChange { retention_seconds: Some(99), ..NONE };
-    let least = QueueChange { backoff_min_seconds: Some(51), ..NONE };
-    let most = QueueChange { backoff_max_seconds: Some(4), ..NONE };
+    let delay = QueueChange { delay_seconds: Some(1_001), ..none() };
+    let retention = QueueChange { retention_seconds: Some(99), ..none() };
+    let least = QueueChange { backoff_min_seconds: Some(51), ..none() };
+    let most = QueueChange { backoff_max_seconds: Some(4), ..none() };
     let fields =
         ["delay_seconds", "retention_seconds", "backoff_min_seconds", "backoff_max_seconds"];
     let before = broker.objects.get_queue(&ana, "q").await.unwrap();
@@ -250,8 +213,8 @@ async fn settings_that_exclude_each_other_are_refused_as_they_would_be() {
     set(&broker, &ana, QueueChange { backoff_max_seconds: Some(51), ..least }).await;
     // For a new queue the values are checked against the defaults.
     for (given, field) in [
-        (QueueChange { delay_seconds: Some(1_209_601), ..NONE }, "delay_seconds"),
-        (QueueChange { backoff_min_seconds: Some(601), ..NONE }, "backoff_min_seconds"),
+        (QueueChange { delay_seconds: Some(1_209_601), ..none() }, "delay_seconds"),
+        (QueueChange { backoff_min_seconds: Some(601), ..none() }, "backoff_min_seconds"),
     ] {
         let refused = broker.objects.put_queue(&ana, "new", given).await.unwrap_err();
         assert_eq!(fault(&refused), field);
@@ -261,12 +224,12 @@ async fn settings_that_exclude_each_other_are_refused_as_they_would_be() {
 
 #[tokio::test]
 async fn ordering_and_replicas_are_fixed_and_the_rest_is_not() {
-    let (broker, _, ana) = queue(NONE).await;
+    let (broker, _, ana) = queue(none()).await;
     let fixed = QueueChange {
         ordering: Some(Ordering::Group),
         replicas: Some(1),
         paused: Some(true),
-        ..NONE
+        ..none()
     };
     let Err(Refusal::Invalid(faults)) = broker.objects.update_queue(&ana, "q", fixed, None).await
     else {
@@ -277,16 +240,16 @@ async fn ordering_and_replicas_are_fixed_and_the_rest_is_not() {
     let [_, most] = ends();
     let rest = QueueChange { ordering: Some(Ordering::BestEffort), replicas: Some(3), ..most };
     let changed = broker.objects.update_queue(&ana, "q", rest.clone(), None).await.unwrap();
-    assert_eq!(asked(&changed.value.config), rest);
+    assert_eq!(changed.value.config, rest.create().unwrap());
     // Settings that a change leaves out stay.
-    set(&broker, &ana, QueueChange { paused: Some(false), ..NONE }).await;
+    set(&broker, &ana, QueueChange { paused: Some(false), ..none() }).await;
     let config = broker.objects.get_queue(&ana, "q").await.unwrap().value.config;
-    assert_eq!(asked(&config), QueueChange { paused: Some(false), ..rest });
+    assert_eq!(config, QueueConfig { paused: false, ..changed.value.config });
 }
 
 #[tokio::test]
 async fn a_delay_holds_every_message_back() {
-    let (broker, clock, ana) = queue(QueueChange { delay_seconds: Some(60), ..NONE }).await;
+    let (broker, clock, ana) = queue(QueueChange { delay_seconds: Some(60), ..none() }).await;
     send(&broker, &ana, "later").await;
     clock.advance_ms(59_000);
     assert!(receive(&broker, &ana).await.is_empty());
@@ -296,7 +259,7 @@ async fn a_delay_holds_every_message_back() {
 
 #[tokio::test]
 async fn what_is_older_than_the_retention_is_not_handed_out() {
-    let (broker, clock, ana) = queue(QueueChange { retention_seconds: Some(60), ..NONE }).await;
+    let (broker, clock, ana) = queue(QueueChange { retention_seconds: Some(60), ..none() }).await;
     send(&broker, &ana, "old").await;
     clock.advance_ms(30_000);
     send(&broker, &ana, "young").await;
@@ -306,20 +269,20 @@ async fn what_is_older_than_the_retention_is_not_handed_out() {
 
 #[tokio::test]
 async fn a_paused_queue_takes_and_gives_nothing() {
-    let (broker, _, ana) = queue(QueueChange { paused: Some(true), ..NONE }).await;
+    let (broker, _, ana) = queue(QueueChange { paused: Some(true), ..none() }).await;
     assert!(matches!(send(&broker, &ana, "in").await, SendStatus::Stored { .. }));
     assert!(receive(&broker, &ana).await.is_empty());
-    set(&broker, &ana, QueueChange { paused: Some(false), ..NONE }).await;
+    set(&broker, &ana, QueueChange { paused: Some(false), ..none() }).await;
     let got = receive(&broker, &ana).await;
     assert_eq!(texts(&got), ["in"]);
-    set(&broker, &ana, QueueChange { paused: Some(true), ..NONE }).await;
+    set(&broker, &ana, QueueChange { paused: Some(true), ..none() }).await;
     // Messages that are leased already may be settled.
     settle(&broker, &ana, &got[0], Action::Ack).await;
 }
 
 #[tokio::test]
 async fn above_max_bytes_a_send_is_refused_until_there_is_room() {
-    let (broker, _, ana) = queue(QueueChange { max_bytes: Some(2_000), ..NONE }).await;
+    let (broker, _, ana) = queue(QueueChange { max_bytes: Some(2_000), ..none() }).await;
     let text = "a".repeat(1_000);
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Stored { .. }));
     let full = Refusal::Quota { what: "bytes (max_bytes)", limit: 2_000 };
@@ -327,13 +290,13 @@ async fn above_max_bytes_a_send_is_refused_until_there_is_room() {
     let got = receive(&broker, &ana).await;
     settle(&broker, &ana, &got[0], Action::Ack).await;
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Stored { .. }));
-    set(&broker, &ana, QueueChange { max_bytes: Some(0), ..NONE }).await;
+    set(&broker, &ana, QueueChange { max_bytes: Some(0), ..none() }).await;
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Stored { .. }));
 }
 
 #[tokio::test]
 async fn max_in_flight_bounds_what_is_leased_at_once() {
-    let (broker, _, ana) = queue(QueueChange { max_in_flight: Some(2), ..NONE }).await;
+    let (broker, _, ana) = queue(QueueChange { max_in_flight: Some(2), ..none() }).await;
     for text in ["a", "b", "c"] {
         send(&broker, &ana, text).await;
     }
@@ -351,7 +314,7 @@ async fn with_ordering_by_group_one_message_of_a_group_is_out() {
     for (ordering, first) in
         [(Ordering::Group, vec!["a1", "b1"]), (Ordering::BestEffort, vec!["a1", "a2", "b1"])]
     {
-        let (broker, _, ana) = queue(QueueChange { ordering: Some(ordering), ..NONE }).await;
+        let (broker, _, ana) = queue(QueueChange { ordering: Some(ordering), ..none() }).await;
         for (text, group) in [("a1", "a"), ("a2", "a"), ("b1", "b")] {
             send_grouped(&broker, &ana, text, group).await;
         }
@@ -370,7 +333,7 @@ async fn failures_are_followed_by_pauses_and_the_last_one_by_death() {
         max_failures: Some(2),
         backoff_min_seconds: Some(100),
         backoff_max_seconds: Some(100),
-        ..NONE
+        ..none()
     };
     let (broker, clock, ana) = queue(given).await;
     send(&broker, &ana, "bad").await;
@@ -390,13 +353,13 @@ async fn failures_are_followed_by_pauses_and_the_last_one_by_death() {
 
 #[tokio::test]
 async fn a_queue_without_dedup_refuses_keys() {
-    let (broker, _, ana) = queue(QueueChange { dedup_seconds: Some(0), ..NONE }).await;
+    let (broker, _, ana) = queue(QueueChange { dedup_seconds: Some(0), ..none() }).await;
     let send = async || {
         let message = OutgoingMessage::of(Body::Text("once".to_owned()));
         broker.messages.send(&ana, "q", vec![message], Durability::Quorum, Some("k")).await
     };
     assert_eq!(fault(&send().await.map(drop).unwrap_err()), "header.Idempotency-Key");
-    set(&broker, &ana, QueueChange { dedup_seconds: Some(60), ..NONE }).await;
+    set(&broker, &ana, QueueChange { dedup_seconds: Some(60), ..none() }).await;
     send().await.unwrap();
     let repeated = send().await.unwrap().remove(0).status;
     assert!(matches!(repeated, SendStatus::Stored { is_duplicate: true, .. }));
@@ -406,7 +369,11 @@ async fn a_queue_without_dedup_refuses_keys() {
 async fn a_waiting_receive_gets_messages_when_a_paused_queue_resumes() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
-    broker.objects.put_queue(&ana, "q", QueueChange { paused: Some(true), ..NONE }).await.unwrap();
+    broker
+        .objects
+        .put_queue(&ana, "q", QueueChange { paused: Some(true), ..none() })
+        .await
+        .unwrap();
     let message = || OutgoingMessage::of(Body::Text("hello".to_owned()));
     let messages = vec![message(), message()];
     broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
@@ -425,7 +392,7 @@ async fn a_waiting_receive_gets_messages_when_a_paused_queue_resumes() {
         }));
         idles.await.unwrap();
     }
-    let resume = QueueChange { paused: Some(false), ..NONE };
+    let resume = QueueChange { paused: Some(false), ..none() };
     broker.objects.update_queue(&ana, "q", resume, None).await.unwrap();
     for wait in waits {
         let got = tokio::time::timeout(std::time::Duration::from_secs(10), wait).await;
@@ -435,7 +402,7 @@ async fn a_waiting_receive_gets_messages_when_a_paused_queue_resumes() {
 
 #[tokio::test]
 async fn a_full_queue_refuses_what_does_not_fit_and_nothing_else() {
-    let (broker, _, ana) = queue(QueueChange { max_bytes: Some(2_000), ..NONE }).await;
+    let (broker, _, ana) = queue(QueueChange { max_bytes: Some(2_000), ..none() }).await;
     let message = |len, name: &str| OutgoingMessage {
         dedup_id: Some(name.to_owned()),
         ..OutgoingMessage::of(Body::Text("a".repeat(len)))
@@ -463,7 +430,7 @@ async fn a_full_queue_refuses_what_does_not_fit_and_nothing_else() {
 
 #[tokio::test]
 async fn what_is_accepted_with_a_delay_is_delivered() {
-    let times = QueueChange { retention_seconds: Some(60), delay_seconds: Some(60), ..NONE };
+    let times = QueueChange { retention_seconds: Some(60), delay_seconds: Some(60), ..none() };
     let (broker, clock, ana) = queue(times).await;
     assert!(matches!(send(&broker, &ana, "late").await, SendStatus::Stored { .. }));
     let short =
@@ -477,7 +444,7 @@ async fn what_is_accepted_with_a_delay_is_delivered() {
 
 #[tokio::test]
 async fn what_is_leased_at_the_head_keeps_nothing_behind_it() {
-    let (broker, clock, ana) = queue(QueueChange { retention_seconds: Some(60), ..NONE }).await;
+    let (broker, clock, ana) = queue(QueueChange { retention_seconds: Some(60), ..none() }).await;
     send(&broker, &ana, "held").await;
     let lease_seconds = Some(43_200);
     let request = ReceiveRequest { max_messages: 1, lease_seconds, ..ReceiveRequest::default() };
@@ -494,7 +461,7 @@ async fn what_is_leased_at_the_head_keeps_nothing_behind_it() {
 
 #[tokio::test]
 async fn f26_a_repeat_gives_no_more_than_it_asks_for() {
-    let (broker, _, ana) = queue(NONE).await;
+    let (broker, _, ana) = queue(none()).await;
     for text in ["a", "b", "c"] {
         send(&broker, &ana, text).await;
     }

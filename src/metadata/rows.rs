@@ -102,10 +102,12 @@ mod tests {
     use tertulia_protocol::layout::changes::{ChangePhase, LayoutOrder, LayoutTransition};
     use tertulia_protocol::layout::seats::{Seat, Seats};
     use tertulia_protocol::record::*;
+    use tertulia_protocol::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
     use tertulia_protocol::stream::SubscriptionSet;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    fn unhex(text: &str) -> Vec<u8> {
+        let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+        (0..text.len()).step_by(2).map(byte).collect()
     }
 
     fn user() -> Value {
@@ -162,7 +164,7 @@ mod tests {
         };
         Value::Queue(Queue {
             owner: UserId([2; 16]),
-            config: tertulia_protocol::record::tests::config(3),
+            config: QueueConfig { max_message_bytes: 1_024, ..QueueConfig::default() },
             ending: Ending::Drain,
             data_key: vec![9, 8, 7],
             grants: BTreeMap::from([
@@ -184,13 +186,7 @@ mod tests {
         };
         Value::Topic(Topic {
             owner: UserId([2; 16]),
-            config: TopicConfig {
-                max_message_bytes: 1_024,
-                replicas: 3,
-                retention_seconds: 60,
-                dedup_seconds: 600,
-                max_bytes: 5,
-            },
+            config: TopicConfig { retention_seconds: 60, max_bytes: 5, ..TopicConfig::default() },
             ending: Ending::Discard,
             data_key: vec![9, 8, 7],
             grants: BTreeMap::from([(Grantee::Everyone, grant)]),
@@ -204,14 +200,10 @@ mod tests {
             topic: Generation([3; 16]),
             owner: UserId([2; 16]),
             config: SubscriptionConfig {
-                lease_seconds: 30,
-                max_failures: 10,
-                backoff_min_seconds: 1,
-                backoff_max_seconds: 600,
-                max_in_flight: 120_000,
                 dead_letter: Some("dead".into()),
                 paused: true,
                 max_renewal_seconds: 5,
+                ..SubscriptionConfig::default()
             },
             filter: Filter {
                 routing_key: Some("a.#".into()),
@@ -278,10 +270,13 @@ mod tests {
         ];
         for (kind, state, value, golden) in cases {
             let record = record(state, value);
-            let bytes = encode(&record);
-            assert_eq!(hex(&bytes), golden, "{kind:?}");
-            let row = Row { tag: FORMAT, bytes: bytes.into() };
-            assert_eq!(decode(kind, &row).unwrap(), record);
+            let read = |bytes: Vec<u8>| decode(kind, &Row { tag: FORMAT, bytes: bytes.into() });
+            assert_eq!(read(unhex(golden)).unwrap(), record);
+            assert_eq!(read(encode(&record)).unwrap(), record);
+            // A list of settings grows with each new setting.
+            if !matches!(kind, Kind::Queue | Kind::Topic | Kind::Subscription) {
+                assert_eq!(encode(&record), unhex(golden), "{kind:?}");
+            }
         }
     }
 
@@ -332,16 +327,16 @@ mod tests {
         02020202020202020202020203616e61e807d00f033a3a3104010709";
     const API_KEY: &str = "01010101010101010101010101010101ac0200030505050505050505050505050505050502020202\
         02020202020202020202020203616e61026369e80701d00f0102000300";
-    const QUEUE: &str = "01010101010101010101010101010101ac020104020202020202020202020202020202023c801006\
-        80d49301001400b009b00980d30e00000000901c0001030908070200010003616e61dc0b012a0106060606\
-        06060606060606060606060602010203616e61dc0b03657661e807d00f00";
+    const QUEUE: &str = "01010101010101010101010101010101ac0201040202020202020202020202020202020202020080\
+        100c020b626573745f6566666f727401030908070200010003616e61dc0b012a0106060606060606060606\
+        06060606060602010203616e61dc0b03657661e807d00f00";
     const FIRST_ADMIN: &str =
         "01010101010101010101010101010101ac02000502020202020202020202020202020202";
-    const TOPIC: &str = "01010101010101010101010101010101ac0201060202020202020202020202020202020280100678\
-        b0090a0303090807010002040503616e61dc0b012ae807d00f";
+    const TOPIC: &str = "01010101010101010101010101010101ac0201060202020202020202020202020202020202040078\
+        0b000a0303090807010002040503616e61dc0b012ae807d00f";
     const SUBSCRIPTION: &str = "01010101010101010101010101010101ac0200070303030303030303030303030303030302020202\
-        0202020202020202020202023c1402b00980d30e010464656164010a0103612e2301016b0176010106\
-        6f72646572730707070707070707070707070707070701e807d00f";
+        020202020202020202020202030d0204646561640e01010f000a0103612e2301016b01760101066f726465\
+        72730707070707070707070707070707070701e807d00f";
     const READERS: &str = "01010101010101010101010101010101ac02000805010909090909090909090909090909090901\
         03612e23000108080808080808080808080808080808";
     const LAYOUT: &str = "01010101010101010101010101010101ac02000904800202020201010000010668616c6c2d3103090201\

@@ -17,7 +17,7 @@ use tertulia_base::seams::SystemSpawn;
 use tertulia_net::membership::{Ailments, Member, Members};
 use tertulia_net::rpc::{Callers, CallingNode, Class, Handler, RpcError};
 use tertulia_protocol::layout::members::Layout;
-use tertulia_protocol::record::{self, Ending, Kind, Queue, RecordKey, RecordState, Value};
+use tertulia_protocol::record::{Ending, Kind, Queue, RecordKey, RecordState, Value};
 use tertulia_store::Store;
 use tokio::sync::watch;
 
@@ -178,7 +178,7 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
     let (created_ms, updated_ms) = (1_800_000_000_000, 1_800_000_000_000);
     let (owner, ending, grants) = (UserId([1; 16]), Ending::No, BTreeMap::new());
     // As long as a wrapped key.
-    let (config, data_key) = (record::tests::config(3), vec![1; 64]);
+    let (config, data_key) = (Default::default(), vec![1; 64]);
     let queue =
         Queue { owner, config, ending, data_key, grants, created_ms, updated_ms, purges: 0 };
     let (generation, value) = (Generation([1; 16]), Value::Queue(queue));

@@ -117,7 +117,7 @@ mod tests {
         let queue = Arc::new(Record { generation, version: 3, state, value });
         let record = |n| (key(n), queue.clone());
         let records = |count| RegisterReply::Records((0..count).map(record).collect());
-        pin("a queue", (bytes(&records(1_100)) - bytes(&records(100))) / 1_000, 150);
+        pin("a queue", (bytes(&records(1_100)) - bytes(&records(100))) / 1_000, 200);
     }
 
     #[test]

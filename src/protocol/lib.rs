@@ -18,4 +18,5 @@ pub mod op;
 pub mod quorum;
 pub mod record;
 pub mod register;
+pub mod settings;
 pub mod stream;

@@ -6,6 +6,7 @@ mod identity;
 pub use identity::{ApiKey, Quotas, Session, User};
 
 use crate::layout::seats::Seats;
+use crate::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
 use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,69 +215,6 @@ pub struct Grant {
     pub grantee_name: String,
 }
 
-/// In which order messages go out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ordering {
-    /// In dispatch order as far as nothing is released or lapses.
-    BestEffort,
-    /// One message of a group at a time; a failed one holds its group.
-    Group,
-}
-
-/// A queue's settings.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueConfig {
-    /// Seconds of a lease where the receiver says nothing.
-    pub lease_seconds: i32,
-    /// Bytes of one message's body, attributes and content type.
-    pub max_message_bytes: i32,
-    /// Copies wanted; there are as many as the cluster has members, at most this. Fixed for the
-    /// generation [F20].
-    pub replicas: i32,
-    /// Seconds until a message is dropped, from its storing on.
-    pub retention_seconds: i32,
-    /// Seconds until a message is due where its sender says nothing.
-    pub delay_seconds: i32,
-    /// Failures after which a message is dead; 0: never.
-    pub max_failures: i32,
-    /// Seconds until a message is due again after its first failure; twice as long after each
-    /// next one.
-    pub backoff_min_seconds: i32,
-    /// The longest such pause, in seconds.
-    pub backoff_max_seconds: i32,
-    /// Seconds for which the key of a send is remembered; 0: keys are refused.
-    pub dedup_seconds: i32,
-    /// Messages under lease at once.
-    pub max_in_flight: i32,
-    /// Bytes of all messages; 0: no limit.
-    pub max_bytes: i64,
-    /// Fixed for the generation [F20].
-    pub ordering: Ordering,
-    /// The queue that takes this one's dead letters; none: they stay in place.
-    pub dead_letter: Option<String>,
-    /// Receives find nothing.
-    pub paused: bool,
-    /// Seconds for which the broker renews the lease of a pushed message; 0: it does not.
-    pub max_renewal_seconds: i32,
-    /// A message whose time is over becomes a dead letter instead of being dropped.
-    pub dead_letter_expired: bool,
-}
-
-/// A topic's settings: those of a queue that concern what is kept.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicConfig {
-    /// Bytes of one message's body, attributes and content type.
-    pub max_message_bytes: i32,
-    /// Copies wanted. Fixed for the generation [F20].
-    pub replicas: i32,
-    /// Seconds until a message is dropped, from its storing on.
-    pub retention_seconds: i32,
-    /// Seconds for which the key of a publish is remembered; 0: keys are refused.
-    pub dedup_seconds: i32,
-    /// Bytes of all messages; 0: no limit.
-    pub max_bytes: i64,
-}
-
 /// A topic: a stream with any number of readers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topic {
@@ -340,27 +278,6 @@ pub enum Phase {
     Active,
 }
 
-/// A subscription's settings that can be changed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubscriptionConfig {
-    /// Seconds of a lease where the receiver says nothing.
-    pub lease_seconds: i32,
-    /// Failures after which a message is dead; 0: never.
-    pub max_failures: i32,
-    /// Seconds until a message is due again after its first failure.
-    pub backoff_min_seconds: i32,
-    /// The longest such pause, in seconds.
-    pub backoff_max_seconds: i32,
-    /// Messages under lease at once.
-    pub max_in_flight: i32,
-    /// The queue of the creator that takes the dead letters; none: they stay in place.
-    pub dead_letter: Option<String>,
-    /// Receives find nothing, and links move nothing.
-    pub paused: bool,
-    /// Seconds for which the broker renews the lease of a pushed message; 0: it does not.
-    pub max_renewal_seconds: i32,
-}
-
 /// A subscription: a named reader of a topic. The generation of its record is its id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
@@ -422,33 +339,5 @@ impl std::fmt::Debug for Queue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // No key, not even a wrapped one, in logs.
         f.debug_struct("Queue").field("owner", &self.owner).field("config", &self.config).finish()
-    }
-}
-
-#[cfg(any(test, feature = "checks"))]
-pub mod tests {
-    //! Test support.
-    use super::*;
-
-    /// A queue's settings, for tests.
-    pub fn config(replicas: i32) -> QueueConfig {
-        QueueConfig {
-            lease_seconds: 30,
-            max_message_bytes: 1_024,
-            replicas,
-            retention_seconds: 1_209_600,
-            delay_seconds: 0,
-            max_failures: 10,
-            backoff_min_seconds: 0,
-            backoff_max_seconds: 600,
-            dedup_seconds: 600,
-            max_in_flight: 120_000,
-            max_bytes: 0,
-            ordering: Ordering::BestEffort,
-            dead_letter: None,
-            paused: false,
-            max_renewal_seconds: 1_800,
-            dead_letter_expired: false,
-        }
     }
 }

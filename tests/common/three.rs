@@ -37,8 +37,9 @@ use tertulia_protocol::op::{
     Request, Seal, SettleAction, SettleItem, StoreOp,
 };
 use tertulia_protocol::record::{
-    Ending, Filter, Kind, Queue, QueueConfig, RecordKey, RecordState, Topic, Value,
+    Ending, Filter, Kind, Queue, RecordKey, RecordState, Topic, Value,
 };
+use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::stream::{Loaded, MessageId, Place, Stream, StreamKind, SubscriptionSet};
 use tertulia_replication::Replication;
 use tertulia_replication::maintenance::Maintenance;
@@ -264,8 +265,7 @@ pub async fn put_queue(
     wrapped: &[u8],
     dedup_seconds: i32,
 ) {
-    let defaults = tertulia_broker::objects::queues::DEFAULTS;
-    let config = QueueConfig { replicas: 3, dedup_seconds, ..defaults };
+    let config = QueueConfig { replicas: 3, dedup_seconds, ..QueueConfig::default() };
     let queue = Queue {
         owner: UserId([1; 16]),
         config,
@@ -283,7 +283,7 @@ pub async fn put_queue(
 async fn put_topic(registers: &Registers, wrapped: &[u8]) {
     let topic = Topic {
         owner: UserId([1; 16]),
-        config: tertulia_broker::objects::topics::DEFAULTS,
+        config: Default::default(),
         ending: Ending::No,
         data_key: wrapped.to_vec(),
         grants: BTreeMap::new(),
@@ -654,7 +654,7 @@ impl Three {
     /// Puts a replica into the state in which it loads a queue whose message rows have lost their names.
     pub async fn lose_names(&self, node: usize) {
         let replica = &self.0.members[node].replica;
-        let rules = settings::of_queue(&tertulia_broker::objects::queues::DEFAULTS);
+        let rules = settings::of_queue(&QueueConfig::default());
         replica.cell(STREAM).await.unwrap().decide(|stream| {
             let loaded = Loaded { meta: stream.meta(), is_suspect: true, ..Loaded::default() };
             *stream =

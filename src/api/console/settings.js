@@ -4,7 +4,7 @@ import { ask, field, group, NAME_PATTERN, tick } from "./forms.js";
 import { html } from "./lib.js";
 import { actionColumn, badge, button, card, empty, shown, table, when } from "./parts.js";
 import { useLoad } from "./state.js";
-import { bytes, number, span, t } from "./text.js";
+import { bytes, named, number, span, t } from "./text.js";
 /** @import { GrantView, QueueConfig, Right, SubscriptionConfig, TopicConfig } from "tertulia-api" */
 /** @import { Values } from "./forms.js" */
 /** @import { View } from "./lib.js" */
@@ -12,95 +12,96 @@ import { bytes, number, span, t } from "./text.js";
 /** @typedef {QueueConfig & TopicConfig & SubscriptionConfig} Config */
 /** @typedef {Exclude<keyof Config, "filter" | "start" | "deliver_to" | "paused">} Setting */
 
-/** @type {Record<Setting, "seconds" | "bytes" | "count" | "flag" | "queue" | "ordering">} */
-const KINDS = {
-  lease_seconds: "seconds", max_renewal_seconds: "seconds", max_in_flight: "count", delay_seconds: "seconds",
-  max_failures: "count", backoff_min_seconds: "seconds", backoff_max_seconds: "seconds", dead_letter: "queue",
-  retention_seconds: "seconds", dead_letter_expired: "flag", max_message_bytes: "bytes", max_bytes: "bytes",
-  dedup_seconds: "seconds", ordering: "ordering", replicas: "count",
-};
-/** @type {Setting[]} */
-const FIXED = ["ordering", "replicas"];
+/**
+ * A row of the broker's settings table.
+ * @template {Setting} [S=Setting]
+ * @typedef {object} Row
+ * @property {S} name
+ * @property {"seconds" | "bytes" | "count" | "flag" | "queue" | "choice"} kind
+ * @property {boolean} immutable
+ * @property {number} [min]
+ * @property {number} [max]
+ * @property {string[]} [values] Of a choice.
+ */
 
-/** @satisfies {(keyof SubscriptionConfig)[]} */
-export const SUBSCRIPTION_SETTINGS = /** @type {const} */ ([
-  "lease_seconds", "max_renewal_seconds", "max_failures", "dead_letter", "backoff_min_seconds", "backoff_max_seconds",
-  "max_in_flight",
-]);
-/** @satisfies {(keyof TopicConfig)[]} */
-export const TOPIC_SETTINGS = /** @type {const} */ ([
-  "retention_seconds", "dedup_seconds", "max_message_bytes", "max_bytes", "replicas",
-]);
-/** @satisfies {(keyof QueueConfig)[]} */
-export const QUEUE_SETTINGS = /** @type {const} */ ([
-  ...SUBSCRIPTION_SETTINGS, "delay_seconds", ...TOPIC_SETTINGS, "ordering", "dead_letter_expired",
-]);
+/** The node fills in the table when it serves this file. */
+const SETTING_TABLES = JSON.parse("$SETTINGS");
+/** Pausing has a button instead of a form field. @param {string} schema */
+const formRows = (schema) => SETTING_TABLES[schema].filter((/** @type {{name: string}} */ row) => row.name !== "paused");
 
-/** @param {Setting} name @param {Config} config */
-function settingField(name, config) {
-  const [kind, value, label, hint] = [KINDS[name], config[name], t(`setting.${name}`), t(`hint.${name}`)];
+/** @type {Row<Setting & keyof QueueConfig>[]} */
+export const QUEUE_SETTINGS = formRows("QueueConfig");
+/** @type {Row<Setting & keyof TopicConfig>[]} */
+export const TOPIC_SETTINGS = formRows("TopicConfig");
+/** @type {Row<Setting & keyof SubscriptionConfig>[]} */
+export const SUBSCRIPTION_SETTINGS = formRows("SubscriptionConfig");
+
+/** @param {Row} row @param {Config} config */
+function settingField({ name, kind, min = 0, max = 0, values = [] }, config) {
+  const [value, label, hint] = [config[name], t(`setting.${name}`), t(`hint.${name}`)];
   if (typeof value === "boolean" || kind === "flag") return tick(name, label, { hint, checked: value === true });
   if (kind === "queue") return field(name, label, { hint, value, input: { pattern: NAME_PATTERN } });
-  if (kind === "ordering") {
-    const options = /** @type {const} */ (["best_effort", "group"]);
-    return field(name, label, { hint, options: options.map((option) => [option, t(`ordering.${option}`)]) });
+  if (kind === "choice") {
+    return field(name, label, { hint, value, options: values.map((option) => [option, named(name, option)]) });
   }
-  const input = { type: "number", min: 0, placeholder: t("default") };
+  // The broker checks the range, and its error names the field.
+  const input = { type: "number", min: 0, placeholder: t("default"), title: `${number(min)} – ${number(max)}` };
   return field(name, kind === "count" ? label : t(`in.${kind}`, { label }), { hint, value, input });
 }
 
 /**
- * Fields for something new, or with `config` for what can still change.
- * @param {readonly Setting[]} names @param {Config} [config]
+ * The form fields for a new object or, with `config`, for the mutable settings of an existing one.
+ * @param {readonly Row[]} rows @param {Config} [config]
  */
-export const settingsFields = (names, config) => html`<div class="pairs">
-  ${names.filter((name) => !config || !FIXED.includes(name)).map((name) => settingField(name, config ?? {}))}</div>`;
+export const settingsFields = (rows, config) => html`<div class="pairs">
+  ${rows.filter((row) => !config || !row.immutable).map((row) => settingField(row, config ?? {}))}</div>`;
 
 /**
  * The settings in a form that differ from `config`.
  * @template {Setting} S
- * @param {readonly S[]} names @param {Values} values @param {Config} config
+ * @param {readonly Row<S>[]} rows @param {Values} values @param {Config} config
  * @returns {Pick<Config, S>}
  */
-export function readSettings(names, values, config = {}) {
-  /** @param {Setting} name */
-  function read(name) {
-    if (KINDS[name] === "flag") return values.has(name) === Boolean(config[name]) ? undefined : values.has(name);
-    // The empty text takes the queue for dead letters away.
-    if (KINDS[name] === "queue") return values.optional(name) ?? (config[name] && "");
-    return KINDS[name] === "ordering" ? values.optional(name) : values.number(name);
+export function readSettings(rows, values, config = {}) {
+  /** @param {Row} row */
+  function read({ name, kind }) {
+    if (kind === "flag") return values.has(name) === Boolean(config[name]) ? undefined : values.has(name);
+    // An empty string clears the setting.
+    if (kind === "queue") return values.optional(name) ?? (config[name] && "");
+    return kind === "choice" ? values.optional(name) : values.number(name);
   }
-  const changed = names.filter((name) => read(name) !== undefined && read(name) !== config[name]);
-  return /** @type {Pick<Config, S>} */ (Object.fromEntries(changed.map((name) => [name, read(name)])));
+  const changed = rows.filter((row) => read(row) !== undefined && read(row) !== config[row.name]);
+  return /** @type {Pick<Config, S>} */ (Object.fromEntries(changed.map((row) => [row.name, read(row)])));
 }
 
-/** @param {Setting} name @param {Config} config */
-function settingValue(name, config) {
-  const [kind, value] = [KINDS[name], config[name]];
+/** @param {Row} row @param {Config} config */
+function settingValue({ name, kind }, config) {
+  const value = config[name];
   if (kind === "flag") return t(value ? "yes" : "no");
   if (kind === "queue") return value ? html`<a href="#/queues/${value}">${value}</a>` : t("none");
-  if (kind === "ordering") return t(`ordering.${config.ordering ?? "best_effort"}`);
-  if (!value) return t(name === "max_bytes" || name === "max_failures" ? "noLimit" : "none");
+  if (kind === "choice") return named(name, String(value));
+  // A size or a count of 0 turns a limit off; a duration of 0 turns the feature off.
+  if (!value) return t(kind === "seconds" ? "none" : "noLimit");
   return { seconds: span, bytes, count: number }[kind](Number(value));
 }
 
 /**
  * @template {Setting} S
- * @param {readonly S[]} names @param {{name: string, config: Config, etag: string}} view
+ * @param {readonly Row<S>[]} rows @param {{name: string, config: Config, etag: string}} view
  * @param {false | ((body: Pick<Config, S>, etag: string) => Promise<unknown>)} change
  */
-export function settingsCard(names, { name, config, etag }, change) {
+export function settingsCard(rows, { name, config, etag }, change) {
   const edit = () => change && ask({
     title: t("settings.of", { name }),
     wide: true,
-    fields: settingsFields(names, config),
+    fields: settingsFields(rows, config),
     confirm: t("save"),
-    run: (values) => change(readSettings(names, values, config), etag).then(() => t("saved")),
+    run: (values) => change(readSettings(rows, values, config), etag).then(() => t("saved")),
   });
   return card({ title: t("settings"), actions: change && button(t("settings.edit"), edit) }, html`<dl class="settings">
-    ${names.map((setting) => html`<div>
-      <dt>${t(`setting.${setting}`)} <span class="hint">${t(`hint.${setting}`)}</span></dt>
-      <dd>${settingValue(setting, config)}</dd></div>`)}</dl>`);
+    ${rows.map((row) => html`<div>
+      <dt>${t(`setting.${row.name}`)} <span class="hint">${t(`hint.${row.name}`)}</span></dt>
+      <dd>${settingValue(row, config)}</dd></div>`)}</dl>`);
 }
 
 /** Actions that cannot be undone, each with what it does. @param {([string, View] | false)[]} offered */

@@ -86,8 +86,12 @@ fn check<T: DeserializeOwned + Validate + Type>(example: &Value) {
 
 /// Checks all bounds of a type, with an example for each field, as some fields fit only some requests.
 fn check_with<T: DeserializeOwned + Validate + Type>(example: impl Fn(&str) -> Value) {
+    let objects = settings::SCHEMAS.iter().filter(|(name, _)| *name == T::name());
+    let from_table = objects
+        .flat_map(|(_, settings)| *settings)
+        .filter_map(|setting| Some(validate::bound(setting.name, settings::constraint(setting)?)));
     let document: Value = serde_json::from_str(&crate::spec::json()).unwrap();
-    for bound in T::BOUNDS {
+    for bound in T::BOUNDS.iter().copied().chain(from_table) {
         let example = example(bound.field);
         decode::<T>(example.to_string().as_bytes()).map(drop).unwrap();
         let name = T::name();
@@ -144,5 +148,5 @@ fn the_document_and_the_checks_agree_on_every_bound() {
 #[test]
 fn every_bounded_type_is_in_the_list() {
     // `SettlementRequest` has rules across items, tested beside `payload`.
-    assert_eq!(bounds().len(), 23);
+    assert_eq!(bounds().len(), 21);
 }

@@ -13,6 +13,7 @@ pub mod publish;
 pub mod queues;
 pub mod scalars;
 pub mod sessions;
+pub mod settings;
 pub mod settlements;
 pub mod subscriptions;
 pub mod topics;
@@ -45,9 +46,7 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         of::<users::UserQuotas>(),
         of::<sessions::SessionRequest>(),
         of::<api_keys::ApiKeyRequest>(),
-        of::<queues::QueueConfig>(),
         of::<grants::GrantRequest>(),
-        of::<topics::TopicConfig>(),
         of::<subscriptions::SubscriptionConfig>(),
         of::<subscriptions::SubscriptionFilter>(),
         of::<messages::SendRequest>(),

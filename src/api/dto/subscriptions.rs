@@ -1,86 +1,81 @@
 //! Subscriptions.
 
 use super::browse::QueueStats;
-use super::objects::present_object;
+use super::objects::{Strict, present_object};
 use super::scalars::Time;
+use super::settings::Settings;
 use super::validate::{Bound, Constraint, Faults, Validate, bound};
 use super::{page, present};
 use poem_openapi::{Enum, Object};
-use serde::{Deserialize, Serialize};
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
+use std::fmt;
 use tertulia_base::limits;
 use tertulia_broker::objects::subscriptions::trial::Trial;
 use tertulia_broker::{self as broker, Broker, Entry, SubscriptionChange};
 use tertulia_protocol::message::envelope::is_attribute_key;
 use tertulia_protocol::record::{self, Subscription};
+use tertulia_protocol::settings::DeliveryChange;
 
-/// A subscription's settings. In requests every field is optional; answers have all that apply.
-#[derive(Clone, Debug, Object, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// The settings of a subscription. Every field is optional in a request; a response has all that are set.
+#[derive(Clone, Debug, Default, Object, Serialize)]
 pub struct SubscriptionConfig {
     /// Which messages it wants; all conditions must hold. Fixed once the subscription exists.
     /// Default: all messages.
-    #[serde(default, deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub filter: Option<SubscriptionFilter>,
     /// Where it begins. Fixed once the subscription exists. Default: `new`.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<SubscriptionStart>,
     /// The queue that its messages are moved into. Fixed once the subscription exists. Default:
     /// none, they are received from the subscription.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub deliver_to: Option<String>,
-    /// Seconds of a lease where the receiver says nothing. Default: 30.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub lease_seconds: Option<i32>,
-    /// Failures after which a message is dead; 0: never. Default: 10.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub max_failures: Option<i32>,
-    /// Seconds until a message is due again after its first failure; twice as long after each
-    /// next one. Default: 1.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub backoff_min_seconds: Option<i32>,
-    /// The longest such pause. Default: 600.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub backoff_max_seconds: Option<i32>,
-    /// Messages under lease at once. Default: 120000.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub max_in_flight: Option<i32>,
-    /// The queue of its creator that takes the dead letters; the empty text: none. Default: none,
-    /// they stay in place.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub dead_letter: Option<String>,
-    /// Receives find nothing, and nothing is moved. Default: false.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub paused: Option<bool>,
-    /// Seconds for which the broker renews the lease of a message that it has pushed to an event
-    /// stream or a WebSocket, while the connection lives; 0: it does not. Default: 1800.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub max_renewal_seconds: Option<i32>,
+    /// The remaining fields. `spec` adds their schemas to the document.
+    #[oai(skip)]
+    #[serde(flatten)]
+    pub settings: Settings<DeliveryChange>,
+}
+
+// Not derived: with `flatten`, serde cannot reject unknown fields or name the field that has the wrong type.
+impl<'de> Deserialize<'de> for SubscriptionConfig {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_map(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for SubscriptionConfig {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(name) = map.next_key::<String>()? {
+            let repeated = match name.as_str() {
+                "filter" => self.filter.replace(map.next_value::<Strict<_>>()?.0).map(|_| "filter"),
+                "start" => self.start.replace(map.next_value()?).map(|_| "start"),
+                "deliver_to" => self.deliver_to.replace(map.next_value()?).map(|_| "deliver_to"),
+                _ => self.settings.read_field(&name, &mut map).map(|()| None)?,
+            };
+            if let Some(field) = repeated {
+                return Err(serde::de::Error::duplicate_field(field));
+            }
+        }
+        Ok(self)
+    }
 }
 
 impl Validate for SubscriptionConfig {
     const MAY_BE_ABSENT: bool = true;
-    const BOUNDS: &'static [Bound] = &[
-        bound("deliver_to", Constraint::Queue),
-        bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64)),
-        bound("max_failures", Constraint::Number(0, limits::FAILURES_MAX as i64)),
-        bound("backoff_min_seconds", Constraint::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
-        bound("backoff_max_seconds", Constraint::Number(0, limits::BACKOFF_SECONDS_MAX as i64)),
-        bound("max_renewal_seconds", Constraint::Number(0, limits::LEASE_SECONDS_MAX as i64)),
-        bound("max_in_flight", Constraint::Number(1, limits::IN_FLIGHT_MAX as i64)),
-        bound("dead_letter", Constraint::QueueOrNone),
-    ];
+    const BOUNDS: &'static [Bound] = &[bound("deliver_to", Constraint::Queue)];
 
     fn validate(&self, faults: &mut Faults) {
         faults.inside("filter", self.filter.as_ref());
         faults.text::<Self>("deliver_to", self.deliver_to.as_deref());
-        faults.number::<Self>("lease_seconds", self.lease_seconds);
-        faults.number::<Self>("max_failures", self.max_failures);
-        faults.number::<Self>("backoff_min_seconds", self.backoff_min_seconds);
-        faults.number::<Self>("backoff_max_seconds", self.backoff_max_seconds);
-        faults.number::<Self>("max_renewal_seconds", self.max_renewal_seconds);
-        faults.number::<Self>("max_in_flight", self.max_in_flight);
-        faults.text::<Self>("dead_letter", self.dead_letter.as_deref());
+        self.settings.validate(faults);
     }
 }
 
@@ -199,14 +194,7 @@ impl From<record::Filter> for SubscriptionFilter {
 impl From<SubscriptionConfig> for SubscriptionChange {
     fn from(config: SubscriptionConfig) -> Self {
         Self {
-            lease_seconds: config.lease_seconds,
-            max_failures: config.max_failures,
-            backoff_min_seconds: config.backoff_min_seconds,
-            backoff_max_seconds: config.backoff_max_seconds,
-            max_in_flight: config.max_in_flight,
-            dead_letter: config.dead_letter,
-            paused: config.paused,
-            max_renewal_seconds: config.max_renewal_seconds,
+            delivery: config.settings.0,
             filter: config.filter.map(Into::into),
             start: config.start.map(|start| match start {
                 SubscriptionStart::New => record::Start::New,
@@ -219,7 +207,6 @@ impl From<SubscriptionConfig> for SubscriptionChange {
 
 impl From<Subscription> for SubscriptionConfig {
     fn from(subscription: Subscription) -> Self {
-        let config = subscription.config;
         Self {
             filter: Some(subscription.filter.into()),
             start: Some(match subscription.start {
@@ -227,14 +214,7 @@ impl From<Subscription> for SubscriptionConfig {
                 record::Start::Earliest => SubscriptionStart::Earliest,
             }),
             deliver_to: subscription.deliver_to.map(|target| target.name),
-            lease_seconds: Some(config.lease_seconds),
-            max_failures: Some(config.max_failures),
-            backoff_min_seconds: Some(config.backoff_min_seconds),
-            backoff_max_seconds: Some(config.backoff_max_seconds),
-            max_in_flight: Some(config.max_in_flight),
-            dead_letter: config.dead_letter,
-            paused: Some(config.paused),
-            max_renewal_seconds: Some(config.max_renewal_seconds),
+            settings: Settings::of(&subscription.config),
         }
     }
 }

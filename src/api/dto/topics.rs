@@ -1,84 +1,32 @@
 //! Topics.
 
 use super::grants::{Right, rights};
+use super::page;
 use super::scalars::Time;
-use super::validate::{Bound, Constraint, Faults, Validate, bound};
-use super::{page, present};
+use super::settings::Settings;
+use super::validate::{Faults, Validate};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
-use tertulia_base::limits;
 use tertulia_broker::{self as broker, Broker, Caller, Entry, TopicChange};
-use tertulia_protocol::record::{self, Topic};
+use tertulia_protocol::record::Topic;
 
-/// A topic's settings. In requests every field is optional; answers have them all.
-#[derive(Clone, Copy, Debug, Object, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// The settings of a topic. Every field is optional in a request; a response has all that are set.
+///
+/// Regardless of `dedup_seconds`, a subscription that delivers into a queue treats an identical message with the same
+/// key as a duplicate for about two minutes, and for as long as the first one waits in the queue.
+#[derive(Clone, Debug, Object, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct TopicConfig {
-    /// Bytes of one message: body, attributes and content type. Default: 1048576.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub max_message_bytes: Option<i32>,
-    /// Copies of each message, as far as there are nodes. Fixed once the topic exists. Default: 3.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub replicas: Option<i32>,
-    /// Seconds after which a message that is not settled is dropped. Default: 1209600.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub retention_seconds: Option<i32>,
-    /// Seconds for which the key of a publish is remembered; 0: keys are refused. A subscription that
-    /// delivers into a queue takes an equal message under the same key for the same one for about two
-    /// minutes, and as long as it waits in the queue. Default: 600.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub dedup_seconds: Option<i32>,
-    /// Bytes of all messages; 0: no limit. Default: 0.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub max_bytes: Option<i64>,
+    /// The fields. `spec` adds their schemas to the document.
+    #[oai(skip)]
+    pub settings: Settings<TopicChange>,
 }
 
 impl Validate for TopicConfig {
     const MAY_BE_ABSENT: bool = true;
-    const BOUNDS: &'static [Bound] = &[
-        bound("max_message_bytes", Constraint::Number(1, limits::MESSAGE_BYTES_MAX as i64)),
-        bound("replicas", Constraint::Number(1, limits::REPLICAS_MAX as i64)),
-        bound(
-            "retention_seconds",
-            Constraint::Number(
-                limits::RETENTION_SECONDS_MIN as i64,
-                limits::RETENTION_SECONDS_MAX as i64,
-            ),
-        ),
-        bound("dedup_seconds", Constraint::Number(0, limits::DEDUP_SECONDS_MAX as i64)),
-        bound("max_bytes", Constraint::Number(0, limits::STREAM_BYTES_MAX)),
-    ];
 
     fn validate(&self, faults: &mut Faults) {
-        faults.number::<Self>("max_message_bytes", self.max_message_bytes);
-        faults.number::<Self>("replicas", self.replicas);
-        faults.number::<Self>("retention_seconds", self.retention_seconds);
-        faults.number::<Self>("dedup_seconds", self.dedup_seconds);
-        faults.number::<Self>("max_bytes", self.max_bytes);
-    }
-}
-
-impl From<TopicConfig> for TopicChange {
-    fn from(config: TopicConfig) -> Self {
-        Self {
-            max_message_bytes: config.max_message_bytes,
-            replicas: config.replicas,
-            retention_seconds: config.retention_seconds,
-            dedup_seconds: config.dedup_seconds,
-            max_bytes: config.max_bytes,
-        }
-    }
-}
-
-impl From<record::TopicConfig> for TopicConfig {
-    fn from(config: record::TopicConfig) -> Self {
-        Self {
-            max_message_bytes: Some(config.max_message_bytes),
-            replicas: Some(config.replicas),
-            retention_seconds: Some(config.retention_seconds),
-            dedup_seconds: Some(config.dedup_seconds),
-            max_bytes: Some(config.max_bytes),
-        }
+        self.settings.validate(faults);
     }
 }
 
@@ -137,7 +85,7 @@ impl TopicView {
             updated_at: Time(topic.updated_ms),
             etag: broker::etag(&entry.record),
             my_rights: rights(broker.access.rights_on(by, topic)),
-            config: topic.config.clone().into(),
+            config: TopicConfig { settings: Settings::of(&topic.config) },
             subscription_count: i32::try_from(count).unwrap_or(i32::MAX),
             name: entry.name,
             stats: None,

@@ -25,7 +25,7 @@ impl Queues {
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
-            broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.into()).await?;
+            broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.settings.0).await?;
         Ok(view(if created { JsonResponse::created } else { JsonResponse::ok }, &auth, entry))
     }
 
@@ -97,7 +97,7 @@ impl Queues {
         body: JsonBody<QueueConfig>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let (broker, name) = (&auth.app.broker, &queue.0.0);
-        let change = body.0.into();
+        let change = body.0.settings.0;
         let entry =
             broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
         Ok(view(JsonResponse::ok, &auth, entry))

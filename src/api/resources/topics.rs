@@ -28,7 +28,7 @@ impl Topics {
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
         let (created, entry) =
-            broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.into()).await?;
+            broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.settings.0).await?;
         Ok(view(if created { JsonResponse::created } else { JsonResponse::ok }, &auth, entry))
     }
 
@@ -100,7 +100,7 @@ impl Topics {
         body: JsonBody<TopicConfig>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let (broker, name) = (&auth.app.broker, &topic.0.0);
-        let change = body.0.into();
+        let change = body.0.settings.0;
         let entry =
             broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
         Ok(view(JsonResponse::ok, &auth, entry))

@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde_json::json;
 use serde_yaml_ng::{Mapping, Value};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_protocol::settings::Kind;
 
 const INTRODUCTION: &str = "A leaderless replicated message broker. Any request may go to any \
 node.\n\nTo try it here: `register_user`, then **Authorize** with *basic* (name and password) or \
@@ -295,6 +296,7 @@ fn components(mut schemas: Value) -> Value {
     for (name, schema) in registry.schemas {
         schemas[name.as_str()] = ordered(&schema);
     }
+    add_settings(&mut schemas);
     bound(&mut schemas);
     let text =
         |about: &str| ordered(&json!({ "description": about, "schema": { "type": "string" } }));
@@ -326,6 +328,27 @@ fn components(mut schemas: Value) -> Value {
         ),
         ("securitySchemes", security_schemes()),
     ])
+}
+
+/// Adds a property for each setting, and a schema for each setting that is an enum.
+fn add_settings(schemas: &mut Value) {
+    for (object, settings) in dto::settings::SCHEMAS {
+        // In the order of responses.
+        let mut settings: Vec<_> = settings.iter().collect();
+        settings.sort_by_key(|setting| setting.tag);
+        for setting in settings {
+            for (keyword, value) in dto::settings::keywords(setting) {
+                schemas[object]["properties"][setting.name][keyword] = ordered(&value);
+            }
+            if let Kind::Choice { name, description, values } = setting.kind {
+                schemas[name] = map([
+                    ("type", "string".into()),
+                    ("description", description.into()),
+                    ("enum", ordered(&values)),
+                ]);
+            }
+        }
+    }
 }
 
 /// Writes the bounds that the checks use into the schemas.

@@ -4,8 +4,10 @@
 //! node; only receipts and ids have to be pasted.
 
 use crate::codes::{self, Code};
+use crate::dto::settings::Settings;
 use crate::problem::Problem;
 use tertulia_broker::refusal::{Fault, Outcome};
+use tertulia_protocol::settings::{Change, DeliveryChange, QueueChange, TopicChange};
 
 /// A request's id in examples.
 const REQUEST_ID: &str = "Zm9vYmFyYmF6cXV4MTIzNA";
@@ -117,11 +119,7 @@ const API_KEY: &str = r#"{"api_key_id": "YXBpX2tleV9vZl9hbGljZQ", "name": "lapto
 const QUEUE: &str = r#"{"name": "orders", "owner": "alice", "state": "live",
     "created_at": "2026-01-02T03:04:05.678Z", "updated_at": "2026-01-02T03:04:05.678Z",
     "etag": "MQ", "my_rights": ["send", "receive", "browse", "manage"],
-    "config": {"lease_seconds": 30, "max_message_bytes": 1048576, "replicas": 3,
-    "retention_seconds": 1209600, "delay_seconds": 0, "max_failures": 10,
-    "backoff_min_seconds": 1, "backoff_max_seconds": 600, "dedup_seconds": 600,
-    "max_in_flight": 120000, "max_bytes": 0, "ordering": "best_effort", "paused": false,
-    "max_renewal_seconds": 1800, "dead_letter_expired": false},
+    "config": {$SETTINGS},
     "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
     "oldest_age_seconds": 7, "receivers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
@@ -134,15 +132,12 @@ const MESSAGE: &str = r#"{"id": "Xk2abcdefgh", "body": "hello",
 const TOPIC: &str = r#"{"name": "news", "owner": "alice",
     "created_at": "2026-01-02T03:04:05.678Z", "updated_at": "2026-01-02T03:04:05.678Z",
     "etag": "MQ", "my_rights": ["publish", "subscribe", "manage"], "subscription_count": 1,
-    "config": {"max_message_bytes": 1048576, "replicas": 3, "retention_seconds": 1209600,
-    "dedup_seconds": 600, "max_bytes": 0},
+    "config": {$SETTINGS},
     "stats": {"messages": 1, "bytes": 312, "approximate": false}}"#;
 const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alice",
     "status": "active", "created_at": "2026-01-02T03:04:05.678Z",
     "updated_at": "2026-01-02T03:04:05.678Z", "etag": "MQ",
-    "config": {"filter": {"routing_key": "sports.#"}, "start": "new", "lease_seconds": 30,
-    "max_failures": 10, "backoff_min_seconds": 1, "backoff_max_seconds": 600,
-    "max_in_flight": 120000, "paused": false, "max_renewal_seconds": 1800},
+    "config": {"filter": {"routing_key": "sports.#"}, "start": "new", $SETTINGS},
     "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
     "oldest_age_seconds": 7, "receivers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
@@ -200,12 +195,12 @@ pub fn answer(schema: &str) -> Option<String> {
             "limited": false, "created_at": "2026-01-02T03:04:05.678Z"}"#
             .to_owned(),
         "ApiKeyPage" => page(API_KEY),
-        "QueueView" => QUEUE.to_owned(),
-        "QueuePage" => page(QUEUE),
-        "TopicView" => TOPIC.to_owned(),
-        "TopicPage" => page(TOPIC),
-        "SubscriptionView" => SUBSCRIPTION.to_owned(),
-        "SubscriptionPage" => page(SUBSCRIPTION),
+        "QueueView" => with_defaults::<QueueChange>(QUEUE),
+        "QueuePage" => page(&with_defaults::<QueueChange>(QUEUE)),
+        "TopicView" => with_defaults::<TopicChange>(TOPIC),
+        "TopicPage" => page(&with_defaults::<TopicChange>(TOPIC)),
+        "SubscriptionView" => with_defaults::<DeliveryChange>(SUBSCRIPTION),
+        "SubscriptionPage" => page(&with_defaults::<DeliveryChange>(SUBSCRIPTION)),
         "BrowsedMessage" => MESSAGE.to_owned(),
         "MessagePage" => page(MESSAGE),
         "GrantView" => GRANT.to_owned(),
@@ -270,4 +265,10 @@ pub fn problem(code: Code) -> Problem {
         code => Problem::new(code, code.title.to_lowercase()),
     };
     Problem { request_id: REQUEST_ID.to_owned(), node: NODE.to_owned(), ..problem }
+}
+
+/// Replaces `$SETTINGS` in an example with the default settings.
+fn with_defaults<C: Change>(example: &str) -> String {
+    let object = serde_json::to_string(&Settings::<C>::of(&C::Config::default()));
+    example.replace("$SETTINGS", object.expect("settings are plain data").trim_matches(['{', '}']))
 }

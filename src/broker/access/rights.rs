@@ -360,7 +360,10 @@ mod tests {
         let no_scope = Some(Refusal::OutOfScope { needs: "send" });
         assert_eq!(broker.objects.put_queue(&key, "new", change.clone()).await.err(), no_scope);
         broker.objects.put_topic(&ana, "t", Default::default()).await.unwrap();
-        let given = crate::SubscriptionChange { dead_letter, ..Default::default() };
+        let given = crate::SubscriptionChange {
+            delivery: crate::DeliveryChange { dead_letter, ..Default::default() },
+            ..Default::default()
+        };
         assert_eq!(broker.objects.put_subscription(&key, "t", "s", &given).await.err(), no_scope);
         update(&ana).await.unwrap();
         assert!(update(&gus).await.is_ok(), "repeating what the owner has chosen gives nothing");

@@ -342,7 +342,7 @@ impl Consumer {
                     pause = (pause * 2).min(PAUSE_MAX);
                     return Ok(());
                 };
-                let lease_seconds = shared.lease_seconds.unwrap_or(reading.lease_seconds);
+                let lease_seconds = shared.lease_seconds.unwrap_or(reading.delivery.lease_seconds);
                 if vacancies == 0 {
                     tokio::pin!(room);
                     while tokio::time::timeout(glance, &mut room).await.is_err() {

@@ -241,7 +241,10 @@ async fn a_stop_ends_it() {
 async fn a_subscription_is_consumed_and_given_back_and_paused() {
     use crate::{SubscriptionChange, TopicChange};
     let World { broker, clock, ana } = world().await;
-    let change = |paused| SubscriptionChange { paused: Some(paused), ..Default::default() };
+    let change = |paused| SubscriptionChange {
+        delivery: crate::DeliveryChange { paused: Some(paused), ..Default::default() },
+        ..Default::default()
+    };
     broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
     broker.objects.put_subscription(&ana, "t", "s", &change(false)).await.unwrap();
     let messages = ["1", "2"].map(|text| OutgoingMessage::of(Body::Text(text.into()))).into();

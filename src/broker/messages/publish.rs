@@ -39,10 +39,8 @@ impl Messaging {
         let intake = Intake {
             address: Address::Topic(name),
             generation: record.generation,
-            message_bytes_max: value.config.max_message_bytes,
+            retention: value.config.clone(),
             delay_seconds: 0,
-            retention_seconds: value.config.retention_seconds,
-            dedup_seconds: value.config.dedup_seconds,
             purges: 0,
         };
         let stream = self.objects.stream_of(&record, value)?;

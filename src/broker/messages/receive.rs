@@ -182,7 +182,7 @@ impl Messaging {
         request: &ReceiveRequest,
         bytes_max: usize,
     ) -> BrokerResult<Granted> {
-        let seconds = request.lease_seconds.unwrap_or(reading.lease_seconds);
+        let seconds = request.lease_seconds.unwrap_or(reading.delivery.lease_seconds);
         // A caller that lost its right gets nothing, not even messages that it has under lease. A paused
         // source still answers repeated requests and hands out dead messages.
         let is_barred = self.require_visible(by, reading).is_err();
@@ -197,7 +197,7 @@ impl Messaging {
             max,
             bytes_max,
             duration_ms: u64::try_from(seconds).unwrap_or(0) * 1_000,
-            in_flight_max: reading.in_flight_max,
+            in_flight_max: usize::try_from(reading.delivery.max_in_flight).unwrap_or(1),
             retention_ms: reading.retention_ms,
         };
         let granted = self.operations.try_receive(&reading.stream, &wanted).await;

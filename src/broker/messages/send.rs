@@ -9,6 +9,7 @@ use tertulia_protocol::crdt::dot::{Dot, SendKey};
 use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
 use tertulia_protocol::record::{Ending, Queue, Record, Right};
+use tertulia_protocol::settings::TopicConfig;
 use tertulia_replication::operations::send::{Outgoing, Sender, Stored};
 
 const UNKNOWN: &str =
@@ -85,10 +86,8 @@ pub enum SendStatus {
 pub(crate) struct Intake {
     pub(crate) address: Address,
     pub(crate) generation: Generation,
-    pub(crate) message_bytes_max: i32,
+    pub(crate) retention: TopicConfig,
     pub(crate) delay_seconds: i32,
-    pub(crate) retention_seconds: i32,
-    pub(crate) dedup_seconds: i32,
     pub(crate) purges: u64,
 }
 
@@ -101,10 +100,8 @@ impl Intake {
         Self {
             address: Address::Queue(name),
             generation,
-            message_bytes_max: queue.config.max_message_bytes,
+            retention: queue.config.retention(),
             delay_seconds: queue.config.delay_seconds,
-            retention_seconds: queue.config.retention_seconds,
-            dedup_seconds: queue.config.dedup_seconds,
             purges: queue.purges,
         }
     }
@@ -157,12 +154,12 @@ impl Messaging {
         key: Option<&str>,
     ) -> BrokerResult<(Vec<Outgoing>, Vec<Option<Refusal>>)> {
         check_batch(messages.len())?;
-        if intake.dedup_seconds == 0 {
+        if intake.retention.dedup_seconds == 0 {
             check_no_keys(&messages, key)?;
         }
         check_times(&messages, intake, self.clock.wall_ms())?;
         check_distinct(&messages)?;
-        let limit = intake.message_bytes_max;
+        let limit = intake.retention.max_message_bytes;
         let max = usize::try_from(limit).unwrap_or(0);
         let (mut fits, mut verdicts) = (Vec::new(), Vec::new());
         for (index, message) in (0u32..).zip(messages) {
@@ -271,7 +268,7 @@ fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResul
 
 /// Refuses times beyond the stream's retention, and messages that expire before they are due.
 fn check_times(messages: &[OutgoingMessage], intake: &Intake, now_ms: u64) -> BrokerResult<()> {
-    let retention_seconds = intake.retention_seconds;
+    let retention_seconds = intake.retention.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
     let last_ms = now_ms + ms(retention_seconds);
     let mut faults = Vec::new();

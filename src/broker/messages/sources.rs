@@ -10,6 +10,7 @@ use tertulia_base::names::{QueueName, TopicName};
 use tertulia_protocol::lease::Death;
 use tertulia_protocol::message::envelope::{Died, Reason};
 use tertulia_protocol::record::{Phase, Queue, RecordKey, Right};
+use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
@@ -81,16 +82,10 @@ pub struct Reading {
     pub stream: StreamRef,
     /// Which reader of the stream it is.
     pub reader: SubscriptionId,
-    /// Lease in seconds of a receive that names none.
-    pub lease_seconds: i32,
-    /// For how many seconds the broker renews the lease of a pushed message.
-    pub max_renewal_seconds: i32,
-    /// Limit on the messages under lease at once.
-    pub in_flight_max: usize,
+    /// The delivery settings of the queue or subscription.
+    pub delivery: SubscriptionConfig,
     /// How long messages are kept, in ms.
     pub retention_ms: u64,
-    /// Failures after which a message is dead; 0: never.
-    pub max_failures: i32,
     /// Receives find nothing.
     pub is_paused: bool,
     /// Its creator lost the right to subscribe: its messages cannot be browsed either.
@@ -195,11 +190,8 @@ impl Messaging {
             address: Address::Subscription(crate::objects::name_of(&found.key)),
             owner: subscription.owner,
             reader: SubscriptionId::of(found.record.generation),
-            lease_seconds: config.lease_seconds,
-            max_renewal_seconds: config.max_renewal_seconds,
-            in_flight_max: usize::try_from(config.max_in_flight).unwrap_or(1),
+            delivery: config.clone(),
             retention_ms: settings::of_subscription(config, &topic.config).retention_ms,
-            max_failures: config.max_failures,
             is_paused: config.paused || !is_active || is_suspended,
             is_suspended,
             purges: 0,
@@ -216,11 +208,8 @@ impl Messaging {
             address: Address::Queue(name),
             owner: queue.owner,
             reader: SubscriptionId::QUEUE,
-            lease_seconds: queue.config.lease_seconds,
-            max_renewal_seconds: queue.config.max_renewal_seconds,
-            in_flight_max: usize::try_from(queue.config.max_in_flight).unwrap_or(1),
+            delivery: queue.config.delivery(),
             retention_ms: settings::of_queue(&queue.config).retention_ms,
-            max_failures: queue.config.max_failures,
             is_paused: queue.config.paused,
             is_suspended: false,
             purges: queue.purges,

@@ -1,7 +1,6 @@
 //! Queues: their names, owners and settings.
 
 use super::Objects;
-pub use super::queue_settings::{DEFAULTS, QueueChange};
 use super::{entry, live, named_queue};
 use crate::access::rights::{queue_name, require_scope};
 use crate::records::Step;
@@ -14,8 +13,9 @@ use tertulia_base::names::QueueName;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
-    Ending, Kind, Queue, QueueConfig, Record, RecordKey, RecordState, Right, Value,
+    Ending, Kind, Queue, Record, RecordKey, RecordState, Right, Value,
 };
+use tertulia_protocol::settings::{Change as _, QueueChange};
 use tertulia_replication::replica::stream_cell::Side;
 use tertulia_security::DataKey;
 
@@ -34,7 +34,7 @@ impl Objects {
     ) -> BrokerResult<(bool, Entry<Queue>)> {
         let name = queue_name(name)?;
         require_scope(by, Right::Manage)?;
-        given.check()?;
+        given.validate()?;
         let dead_letter = given.dead_letter.as_deref();
         let compare = |queue: &Queue| match queue.ending {
             Ending::No => Ok(given.differences(&queue.config)),
@@ -86,16 +86,14 @@ impl Objects {
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Queue>> {
         let name = queue_name(name)?;
-        change.check()?;
+        change.validate()?;
         let (key, related) = (queue_key(&name), named_queue(change.dead_letter.as_deref()));
         let mut changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, queue) = live::<Queue>(latest)?;
             self.access.require(by, queue, Right::Manage)?;
             check_if_match(if_match, latest)?;
-            change.check_fixed(&queue.config)?;
-            let config = change.over(queue.config.clone());
-            change.check_result(&config)?;
+            let config = change.update(&queue.config)?;
             self.check_dead_letter_queue(&name, queue.owner, change.dead_letter.as_deref())?;
             if config.dead_letter != queue.config.dead_letter {
                 self.require_send(by, config.dead_letter.as_deref())?;
@@ -187,9 +185,7 @@ impl Objects {
             return Err(Refusal::Quota { what: "queues", limit: QUEUES_PER_USER_MAX });
         }
         self.access.allow_another_queue(by.user)?;
-        let backoff_min_seconds = super::settings::first_backoff(given.backoff_max_seconds);
-        let config = given.over(QueueConfig { backoff_min_seconds, ..DEFAULTS });
-        given.check_result(&config)?;
+        let config = given.create()?;
         let rng = &*self.rng;
         let generation = match before {
             Some(before) if !rule_on(Rule::DataIsKeyedByGeneration) => before.generation,

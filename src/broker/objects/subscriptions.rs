@@ -6,7 +6,6 @@
 //! step completes it.
 
 use super::Objects;
-use super::settings;
 use super::{Object, live, name_of, named_queue};
 use crate::access::rights::{queue_name, require_scope};
 use crate::cursors::{List, page_limit};
@@ -15,16 +14,14 @@ use crate::refusal::CHANGED;
 use crate::{BrokerResult, Caller, Difference, Entry, Fault, Page, Refusal, check_if_match};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
-use tertulia_base::limits::{
-    self, BACKOFF_SECONDS_DEFAULT, FAILURES_DEFAULT, IN_FLIGHT_DEFAULT, LEASE_SECONDS_DEFAULT,
-    SUBSCRIPTIONS_PER_TOPIC_MAX,
-};
+use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_base::names::{QueueName, SubscriptionName};
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     Ending, Filter, Kind, Phase, Record, RecordKey, RecordState, Right, Start, Subscription,
-    SubscriptionConfig, Target, Topic, Value,
+    Target, Topic, Value,
 };
+use tertulia_protocol::settings::Change as _;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
 mod change;
@@ -33,18 +30,6 @@ pub(crate) mod readers;
 pub mod trial;
 
 pub use change::SubscriptionChange;
-
-/// The settings of a subscription that was created without any.
-pub const DEFAULTS: SubscriptionConfig = SubscriptionConfig {
-    lease_seconds: LEASE_SECONDS_DEFAULT,
-    max_failures: FAILURES_DEFAULT,
-    backoff_min_seconds: limits::BACKOFF_MIN_SECONDS_DEFAULT,
-    backoff_max_seconds: BACKOFF_SECONDS_DEFAULT,
-    max_in_flight: IN_FLIGHT_DEFAULT,
-    dead_letter: None,
-    paused: false,
-    max_renewal_seconds: limits::RENEWAL_SECONDS_DEFAULT,
-};
 
 /// A live subscription, its key, and the topic that it reads.
 pub(crate) struct FoundSubscription {
@@ -75,7 +60,7 @@ impl Objects {
         given.check()?;
         let mut related = vec![topic_key.clone()];
         related.extend(named_queue(given.deliver_to.as_deref()));
-        related.extend(named_queue(given.dead_letter.as_deref()));
+        related.extend(named_queue(given.delivery.dead_letter.as_deref()));
         // A subscription of another creation of the topic is replaced only if that creation is the older one.
         // So the topic is confirmed after the subscription was seen.
         let in_use = |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
@@ -210,7 +195,7 @@ impl Objects {
             self.require_creator(by, latest)?;
             check_if_match(if_match, latest)?;
             change.check_fixed(subscription)?;
-            let config = change.over(&subscription.config)?;
+            let config = change.delivery.update(&subscription.config)?;
             changed = config != subscription.config;
             if !changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
@@ -222,7 +207,7 @@ impl Objects {
             let next = Subscription { config, updated_ms, ..subscription.clone() };
             Ok(Step::Write(draft(latest.generation, RecordState::Live, next)))
         };
-        let related = named_queue(change.dead_letter.as_deref());
+        let related = named_queue(change.delivery.dead_letter.as_deref());
         let record = self.records.alter_with(&found.key, related.as_slice(), rule).await?;
         if changed {
             by.note("update_subscription", ("subscription", &name_of(&found.key)), "");
@@ -353,8 +338,7 @@ impl Objects {
             Some(name) => Some(self.target(by, name)?),
             None => None,
         };
-        let backoff_min_seconds = super::settings::first_backoff(given.backoff_max_seconds);
-        let config = given.over(&SubscriptionConfig { backoff_min_seconds, ..DEFAULTS })?;
+        let config = given.delivery.create()?;
         self.require_dead_letter(by, by.user, config.dead_letter.as_deref())?;
         let count = self.catalog.count_subscriptions_of(topic_record.generation);
         if count >= SUBSCRIPTIONS_PER_TOPIC_MAX {

@@ -1,46 +1,17 @@
 //! Topics: their names, owners and settings.
 
 use super::Objects;
-use super::settings::{self, Setting, numbers};
 use super::{Object, entry, live};
 use crate::access::rights::require_scope;
 use crate::records::Step;
 use crate::{BrokerResult, Caller, Entry, Messages, Page, Refusal, check_if_match};
 use std::sync::Arc;
 use tertulia_base::ids::Generation;
-use tertulia_base::limits::{
-    DEDUP_SECONDS_MAX, MESSAGE_BYTES_DEFAULT, MESSAGE_BYTES_MAX, REPLICAS_DEFAULT, REPLICAS_MAX,
-    RETENTION_SECONDS_MAX, RETENTION_SECONDS_MIN, STREAM_BYTES_MAX, TOPICS_PER_USER_MAX,
-};
+use tertulia_base::limits::TOPICS_PER_USER_MAX;
 use tertulia_metadata::Draft;
-use tertulia_protocol::record::{
-    Ending, Grant, Grantee, Record, RecordState, Right, Topic, TopicConfig, Value,
-};
+use tertulia_protocol::record::{Ending, Grant, Grantee, Record, RecordState, Right, Topic, Value};
+use tertulia_protocol::settings::{Change as _, TopicChange};
 use tertulia_security::DataKey;
-
-/// Settings of a topic that were given; what is absent is not asked for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TopicChange {
-    /// Bytes of one message: 1 to 16 MiB.
-    pub max_message_bytes: Option<i32>,
-    /// Copies: 1 to 7. Fixed once the topic exists [F20].
-    pub replicas: Option<i32>,
-    /// Seconds that a message is kept: 60 to 315,360,000.
-    pub retention_seconds: Option<i32>,
-    /// Deduplication window in seconds: 0 to 604,800.
-    pub dedup_seconds: Option<i32>,
-    /// Bytes of all messages; 0: no limit.
-    pub max_bytes: Option<i64>,
-}
-
-/// The settings of a topic that was created without any.
-pub const DEFAULTS: TopicConfig = TopicConfig {
-    max_message_bytes: MESSAGE_BYTES_DEFAULT,
-    replicas: REPLICAS_DEFAULT,
-    retention_seconds: 1_209_600,
-    dedup_seconds: 600,
-    max_bytes: 0,
-};
 
 impl Objects {
     /// Creates a topic owned by the caller; or, if it exists and the caller may manage it, compares the
@@ -72,8 +43,8 @@ impl Objects {
         open.iter().try_for_each(|right| require_scope(by, *right))?;
         let key = Topic::key(name)?;
         require_scope(by, Right::Manage)?;
-        given.check()?;
-        let compare = |topic: &Topic| Ok(settings::differences(&given.settings(), &topic.config));
+        given.validate()?;
+        let compare = |topic: &Topic| Ok(given.differences(&topic.config));
         self.put_object(by, &key, &[], compare, |_| self.new_topic(by, &given, open)).await
     }
 
@@ -114,17 +85,13 @@ impl Objects {
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Topic>> {
         let key = Topic::key(name)?;
-        change.check()?;
+        change.validate()?;
         let mut changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, topic) = live::<Topic>(latest)?;
             self.access.require(by, topic, Right::Manage)?;
             check_if_match(if_match, latest)?;
-            if change.replicas.is_some_and(|wanted| wanted != topic.config.replicas) {
-                let message = "the number of replicas is fixed once the topic exists";
-                return Err(Refusal::invalid("replicas", "immutable", message));
-            }
-            let config = change.over(&topic.config);
+            let config = change.update(&topic.config)?;
             changed = config != topic.config;
             if !changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
@@ -177,7 +144,7 @@ impl Objects {
         });
         let topic = Topic {
             owner: by.user,
-            config: given.over(&DEFAULTS),
+            config: given.create()?,
             ending: Ending::No,
             data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
             grants: everyone.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
@@ -185,33 +152,6 @@ impl Objects {
             updated_ms: now_ms,
         };
         Ok(Draft { generation, state: RecordState::Live, value: Value::Topic(topic) })
-    }
-}
-
-impl TopicChange {
-    fn settings(&self) -> [Setting<TopicConfig>; 5] {
-        numbers![
-            self,
-            max_message_bytes: 1 => MESSAGE_BYTES_MAX,
-            replicas: 1 => REPLICAS_MAX,
-            retention_seconds: RETENTION_SECONDS_MIN => RETENTION_SECONDS_MAX,
-            dedup_seconds: 0 => DEDUP_SECONDS_MAX,
-            max_bytes: 0 => STREAM_BYTES_MAX,
-        ]
-    }
-
-    fn check(&self) -> BrokerResult<()> {
-        settings::check(&self.settings())
-    }
-
-    fn over(&self, config: &TopicConfig) -> TopicConfig {
-        TopicConfig {
-            max_message_bytes: self.max_message_bytes.unwrap_or(config.max_message_bytes),
-            replicas: self.replicas.unwrap_or(config.replicas),
-            retention_seconds: self.retention_seconds.unwrap_or(config.retention_seconds),
-            dedup_seconds: self.dedup_seconds.unwrap_or(config.dedup_seconds),
-            max_bytes: self.max_bytes.unwrap_or(config.max_bytes),
-        }
     }
 }
 

@@ -2,12 +2,12 @@
 
 use super::grants::GrantVerb;
 use super::order::{CliRequest, Sure};
-use super::settings::{DeliveryFlags, Keeping, Listed};
+use super::settings::{Listed, SettingFlags};
 use super::table::Column;
-use super::words::{body, name, seconds};
-use clap::{Args, Subcommand, ValueEnum};
+use super::words::name;
+use clap::{Subcommand, ValueEnum};
 use hyper::Method;
-use serde::Serialize;
+use tertulia_protocol::settings::QueueChange;
 
 const COLUMNS: &[Column] = &[
     ("NAME", "/name"),
@@ -34,45 +34,6 @@ const FIELDS: &[&str] = &[
     "config/*",
 ];
 
-/// In which order messages come.
-#[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
-#[serde(rename_all = "snake_case")]
-enum Ordering {
-    BestEffort,
-    Group,
-}
-
-#[derive(Debug, Args, Serialize)]
-pub(super) struct QueueSettings {
-    #[command(flatten)]
-    #[serde(flatten)]
-    delivery: DeliveryFlags,
-    /// How long a message waits before it may be received [default: 0s]
-    #[arg(long = "delay", value_name = "TIME", value_parser = seconds)]
-    delay_seconds: Option<i32>,
-    /// Messages whose time is over become dead letters; --dead-letter-expired=false drops them
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    dead_letter_expired: Option<bool>,
-    #[command(flatten)]
-    #[serde(flatten)]
-    keeping: Keeping,
-}
-
-/// What is fixed once the queue exists.
-#[derive(Debug, Args, Serialize)]
-pub(super) struct NewQueue {
-    #[command(flatten)]
-    #[serde(flatten)]
-    settings: QueueSettings,
-    /// Oldest first as far as nothing fails, or one message of a group at a time; fixed from then on
-    /// [default: best-effort]
-    #[arg(long, value_enum)]
-    ordering: Option<Ordering>,
-    /// Copies of each message, as far as there are nodes; fixed from then on [default: 3]
-    #[arg(long, value_name = "N")]
-    replicas: Option<i32>,
-}
-
 /// What becomes of the messages of a queue that is deleted.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Messages {
@@ -91,7 +52,7 @@ pub(super) enum QueueVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        settings: NewQueue,
+        settings: SettingFlags<QueueChange, true>,
     },
     /// List the queues that you may use, and how many messages they have
     List(Listed),
@@ -105,7 +66,7 @@ pub(super) enum QueueVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        settings: QueueSettings,
+        settings: SettingFlags<QueueChange, false>,
     },
     /// Delete a queue with its messages
     Delete {
@@ -126,13 +87,13 @@ impl QueueVerb {
         let at = |name: &str| format!("/v1/queues/{name}");
         match self {
             Self::Create { name, settings } => {
-                CliRequest::create(at(&name), format!("the queue {name}"), body(&settings))
+                CliRequest::create(at(&name), format!("the queue {name}"), settings.body())
             }
             Self::List(listed) => listed.order("queues", COLUMNS),
             Self::Show { name } => CliRequest::show(at(&name), FIELDS),
             Self::Update { name, settings } => {
                 let words = format!("the queue {name} is changed");
-                CliRequest::done(Method::PATCH, at(&name), words).with(body(&settings))
+                CliRequest::done(Method::PATCH, at(&name), words).with(settings.body())
             }
             Self::Delete { name, messages, sure } => {
                 let (mode, words) = match messages {

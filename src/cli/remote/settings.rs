@@ -3,8 +3,13 @@
 use super::order::CliRequest;
 use super::table::Column;
 use super::words::{name, query, seconds};
-use clap::Args;
-use serde::Serialize;
+use clap::builder::{
+    BoolValueParser, PossibleValuesParser, StringValueParser, TypedValueParser as _,
+};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use serde_json::{Map, Value};
+use std::marker::PhantomData;
+use tertulia_protocol::settings::{self, Change, Kind, Setting, Unit};
 
 /// Which queues or topics are listed.
 #[derive(Debug, Args)]
@@ -26,49 +31,124 @@ impl Listed {
     }
 }
 
-/// What a queue or a topic keeps.
-#[derive(Debug, Args, Serialize)]
-pub(super) struct Keeping {
-    /// How long a message that nobody settles is kept [default: 14d]
-    #[arg(long = "retention", value_name = "TIME", value_parser = seconds)]
-    retention_seconds: Option<i32>,
-    /// How long the --key of a message is remembered [default: 10m]
-    #[arg(long = "dedup", value_name = "TIME", value_parser = seconds)]
-    dedup_seconds: Option<i32>,
-    /// Bytes of one message [default: 1048576]
-    #[arg(long, value_name = "BYTES")]
-    max_message_bytes: Option<i32>,
-    /// Bytes of all messages; 0: no limit [default: 0]
-    #[arg(long, value_name = "BYTES")]
-    max_bytes: Option<i64>,
+/// One flag for each setting of `C`. Only `create` commands (`CREATE`) have flags for immutable settings.
+#[derive(Debug)]
+pub(super) struct SettingFlags<C, const CREATE: bool> {
+    values: Map<String, Value>,
+    object: PhantomData<C>,
 }
 
-/// How a queue or a subscription hands its messages out.
-#[derive(Debug, Args, Serialize)]
-pub(super) struct DeliveryFlags {
-    /// How long a received message is its receiver's [default: 30s]
-    #[arg(long = "lease", value_name = "TIME", value_parser = seconds)]
-    lease_seconds: Option<i32>,
-    /// Failures after which a message is dead; 0: never [default: 10]
-    #[arg(long, value_name = "N")]
-    max_failures: Option<i32>,
-    /// The queue of yours that takes the dead ones; '' has them stay [default: they stay]
-    #[arg(long, value_name = "QUEUE")]
-    dead_letter: Option<String>,
-    /// The pause after a first failure, twice as long after each next one [default: 1s]
-    #[arg(long = "backoff-min", value_name = "TIME", value_parser = seconds)]
-    backoff_min_seconds: Option<i32>,
-    /// The longest such pause [default: 10m]
-    #[arg(long = "backoff-max", value_name = "TIME", value_parser = seconds)]
-    backoff_max_seconds: Option<i32>,
-    /// For how long the broker renews the leases of messages on a stream [default: 30m]
-    #[arg(long = "max-renewal", value_name = "TIME", value_parser = seconds)]
-    max_renewal_seconds: Option<i32>,
-    /// Messages under lease at once [default: 120000]
-    #[arg(long, value_name = "N")]
-    max_in_flight: Option<i32>,
-    /// Nothing is delivered; --paused=false has it go on
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
-          default_missing_value = "true")]
-    paused: Option<bool>,
+impl<C: Change, const CREATE: bool> SettingFlags<C, CREATE> {
+    fn settings() -> impl Iterator<Item = &'static Setting> {
+        C::SETTINGS.iter().filter(|setting| CREATE || !setting.immutable)
+    }
+
+    /// A request body with the settings that were given.
+    pub(super) fn body(self) -> Value {
+        Value::Object(self.values)
+    }
+}
+
+impl<C: Change, const CREATE: bool> Args for SettingFlags<C, CREATE> {
+    fn augment_args(command: Command) -> Command {
+        command.args(Self::settings().map(flag))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let given =
+            |it: &Setting| Some((it.name.to_owned(), matches.get_one::<Value>(it.name)?.clone()));
+        Ok(Self { values: Self::settings().filter_map(given).collect(), object: PhantomData })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.values.extend(Self::from_arg_matches(matches)?.values);
+        Ok(())
+    }
+}
+
+/// The flag of a setting, such as `--backoff-min TIME` for `backoff_min_seconds`. It parses to the JSON value.
+/// Ranges are left to the broker, which may be a newer version.
+fn flag(setting: &Setting) -> Arg {
+    let default = match (setting.kind, setting.default_value()) {
+        (Kind::Integer { unit: Unit::Seconds, .. }, Some(settings::Value::Integer(n))) => {
+            duration(n)
+        }
+        (_, Some(value)) => value.to_string().replace('_', "-"),
+        (_, None) => "none".to_owned(),
+    };
+    let flag = Arg::new(setting.name)
+        .long(setting.name.trim_end_matches("_seconds").replace('_', "-"))
+        .help(format!("{} [default: {default}]", setting.description().trim_end_matches('.')));
+    match setting.kind {
+        Kind::Integer { unit: Unit::Seconds, .. } => {
+            flag.value_name("TIME").value_parser(|text: &str| seconds(text).map(Value::from))
+        }
+        Kind::Integer { unit, .. } => flag
+            .value_name(if unit == Unit::Bytes { "BYTES" } else { "N" })
+            .value_parser(clap::value_parser!(i64).map(Value::from)),
+        Kind::Boolean => flag
+            .value_name("BOOL")
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .value_parser(BoolValueParser::new().map(Value::from)),
+        Kind::QueueName => {
+            flag.value_name("QUEUE").value_parser(StringValueParser::new().map(Value::from))
+        }
+        Kind::Choice { values, .. } => {
+            let values = PossibleValuesParser::new(values.iter().map(|it| it.replace('_', "-")));
+            flag.value_name(setting.name.to_uppercase())
+                .value_parser(values.map(|value| Value::from(value.replace('-', "_"))))
+        }
+    }
+}
+
+/// Seconds in the largest unit that divides them, such as `30m`.
+fn duration(seconds: i64) -> String {
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
+    let unit = units.into_iter().find(|(length, _)| seconds > 0 && seconds % length == 0);
+    let (length, suffix) = unit.unwrap_or((1, 's'));
+    format!("{}{suffix}", seconds / length)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use serde_json::json;
+    use tertulia_protocol::settings::QueueChange;
+
+    fn parse<const CREATE: bool>(line: &str) -> Result<Value, clap::Error> {
+        let command = SettingFlags::<QueueChange, CREATE>::augment_args(Command::new("queue"));
+        let matches = command.no_binary_name(true).try_get_matches_from(line.split(' '))?;
+        Ok(SettingFlags::<QueueChange, CREATE>::from_arg_matches(&matches)?.body())
+    }
+
+    #[test]
+    fn flags_become_fields_of_the_request() {
+        let line = "--backoff-max 2h --max-bytes 5000000000 --paused --dead-letter-expired=false \
+                    --dead-letter= --ordering best-effort";
+        let expected = json!({
+            "backoff_max_seconds": 7_200, "max_bytes": 5_000_000_000_i64, "paused": true,
+            "dead_letter_expired": false, "dead_letter": "", "ordering": "best_effort",
+        });
+        assert_eq!(parse::<true>(line).unwrap(), expected);
+    }
+
+    #[test]
+    fn only_create_has_flags_for_immutable_settings() {
+        assert!(parse::<true>("--replicas 1").is_ok());
+        assert!(parse::<false>("--replicas 1").is_err());
+    }
+
+    #[test]
+    fn default_durations_use_their_largest_unit() {
+        assert_eq!([0, 30, 90, 1_800, 1_209_600].map(duration), ["0s", "30s", "90s", "30m", "14d"]);
+    }
 }

@@ -2,14 +2,15 @@
 
 use super::grants::GrantVerb;
 use super::order::{CliRequest, Sure};
-use super::settings::{DeliveryFlags, Keeping, Listed};
+use super::settings::{Listed, SettingFlags};
 use super::table::Column;
-use super::words::{body, name, pair};
+use super::words::{name, pair};
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
+use tertulia_protocol::settings::{DeliveryChange, TopicChange};
 
 const TOPIC_COLUMNS: &[Column] = &[
     ("NAME", "/name"),
@@ -57,10 +58,7 @@ pub(super) enum TopicVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        settings: Keeping,
-        /// Copies of each message, as far as there are nodes; fixed from then on [default: 3]
-        #[arg(long, value_name = "N")]
-        replicas: Option<i32>,
+        settings: SettingFlags<TopicChange, true>,
     },
     /// List the topics that you may use
     List(Listed),
@@ -74,7 +72,7 @@ pub(super) enum TopicVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        settings: Keeping,
+        settings: SettingFlags<TopicChange, false>,
     },
     /// Delete a topic with its subscriptions and what they had not settled
     Delete {
@@ -91,18 +89,14 @@ impl TopicVerb {
     pub(super) fn order(self) -> CliRequest {
         let at = |name: &str| format!("/v1/topics/{name}");
         match self {
-            Self::Create { name, settings, replicas } => {
-                let mut body = body(&settings);
-                if let Some(replicas) = replicas {
-                    body["replicas"] = json!(replicas);
-                }
-                CliRequest::create(at(&name), format!("the topic {name}"), body)
+            Self::Create { name, settings } => {
+                CliRequest::create(at(&name), format!("the topic {name}"), settings.body())
             }
             Self::List(listed) => listed.order("topics", TOPIC_COLUMNS),
             Self::Show { name } => CliRequest::show(at(&name), TOPIC_FIELDS),
             Self::Update { name, settings } => {
                 let words = format!("the topic {name} is changed");
-                CliRequest::done(Method::PATCH, at(&name), words).with(body(&settings))
+                CliRequest::done(Method::PATCH, at(&name), words).with(settings.body())
             }
             Self::Delete { name, sure } => {
                 CliRequest::done(Method::DELETE, at(&name), format!("the topic {name} is deleted"))
@@ -139,7 +133,7 @@ pub(super) struct NewSubscription {
     #[arg(long, value_enum)]
     start: Option<Start>,
     #[command(flatten)]
-    settings: DeliveryFlags,
+    settings: SettingFlags<DeliveryChange, true>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -172,7 +166,7 @@ pub(super) enum SubscriptionVerb {
         #[arg(value_parser = name)]
         name: String,
         #[command(flatten)]
-        settings: DeliveryFlags,
+        settings: SettingFlags<DeliveryChange, false>,
     },
     /// Delete a subscription with what it had not settled
     Delete {
@@ -199,7 +193,7 @@ impl SubscriptionVerb {
             Self::Show { topic, name } => CliRequest::show(at(&topic, &name), SUBSCRIPTION_FIELDS),
             Self::Update { topic, name, settings } => {
                 let words = format!("{} is changed", what(&topic, &name));
-                CliRequest::done(Method::PATCH, at(&topic, &name), words).with(body(&settings))
+                CliRequest::done(Method::PATCH, at(&topic, &name), words).with(settings.body())
             }
             Self::Delete { topic, name, sure } => {
                 let words = format!("{} is deleted", what(&topic, &name));
@@ -219,7 +213,7 @@ impl NewSubscription {
         if !self.attributes.is_empty() {
             filter["attributes"] = json!(BTreeMap::from_iter(self.attributes));
         }
-        let mut body = body(&self.settings);
+        let mut body = self.settings.body();
         if filter.as_object().is_some_and(|filter| !filter.is_empty()) {
             body["filter"] = filter;
         }

@@ -1,7 +1,5 @@
 //! What people type, as values: times, pairs, where messages come from, who gets a right.
 
-use serde::Serialize;
-use serde_json::Value;
 use std::fmt;
 use tertulia_base::names::{NameError, QueueName, SubscriptionName, TopicName, UserName};
 
@@ -78,15 +76,6 @@ pub(super) fn grantee(text: &str) -> Result<String, NameError> {
     if text == "*" { Ok(text.to_owned()) } else { Ok(UserName::parse(text)?.to_string()) }
 }
 
-/// A request's body: what was not said is left out.
-pub(super) fn body(of: &impl Serialize) -> Value {
-    let mut body = serde_json::to_value(of).unwrap_or_default();
-    if let Some(fields) = body.as_object_mut() {
-        fields.retain(|_, value| !value.is_null());
-    }
-    body
-}
-
 /// A query of what was said, with its `?`; values are names and words, which need no escaping.
 pub(super) fn query(parameters: &[(&str, Option<&str>)]) -> String {
     let said = parameters.iter().filter_map(|(key, value)| Some(format!("{key}={}", (*value)?)));
@@ -125,13 +114,6 @@ mod tests {
 
     #[test]
     fn what_was_not_said_is_not_asked() {
-        #[derive(Serialize)]
-        struct Said {
-            lease_seconds: Option<i32>,
-            paused: Option<bool>,
-        }
-        let said = body(&Said { lease_seconds: Some(60), paused: None });
-        assert_eq!(said.to_string(), "{\"lease_seconds\":60}");
         assert_eq!(
             query(&[("owner", None), ("prefix", Some("a")), ("b", Some("c"))]),
             "?prefix=a&b=c"

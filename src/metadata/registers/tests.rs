@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use tertulia_base::ids::{ApiKeyId, NodeId, SessionId, UserId};
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
 use tertulia_protocol::record::{
-    ApiKey, Ending, Filter, Phase, Queue, Session, Start, Subscription, SubscriptionConfig, Target,
-    Topic, TopicConfig, User,
+    ApiKey, Ending, Filter, Phase, Queue, Session, Start, Subscription, Target, Topic, User,
 };
+use tertulia_protocol::settings::QueueConfig;
+use tertulia_protocol::settings::{SubscriptionConfig, TopicConfig};
 use tertulia_store::{Row, RowOp, Store, Table};
 
 mod subscriptions;
@@ -58,7 +59,7 @@ fn user(id: u8, admin: bool) -> Value {
 fn queue(owner: u8, created_ms: u64) -> Value {
     Value::Queue(Queue {
         owner: UserId([owner; 16]),
-        config: tertulia_protocol::record::tests::config(1),
+        config: QueueConfig { replicas: 1, ..QueueConfig::default() },
         ending: Ending::No,
         data_key: vec![],
         grants: BTreeMap::new(),
@@ -69,13 +70,7 @@ fn queue(owner: u8, created_ms: u64) -> Value {
 }
 
 fn topic(owner: u8) -> Value {
-    let config = TopicConfig {
-        max_message_bytes: 1,
-        replicas: 1,
-        retention_seconds: 60,
-        dedup_seconds: 0,
-        max_bytes: 0,
-    };
+    let config = TopicConfig { replicas: 1, ..TopicConfig::default() };
     Value::Topic(Topic {
         owner: UserId([owner; 16]),
         config,
@@ -88,16 +83,7 @@ fn topic(owner: u8) -> Value {
 }
 
 fn subscription(topic: u8, owner: u8, queue: Option<u8>, phase: Phase) -> Value {
-    let config = SubscriptionConfig {
-        lease_seconds: 30,
-        max_failures: 10,
-        backoff_min_seconds: 0,
-        backoff_max_seconds: 600,
-        max_in_flight: 1,
-        dead_letter: None,
-        paused: false,
-        max_renewal_seconds: 0,
-    };
+    let config = SubscriptionConfig::default();
     let deliver_to = queue.map(|n| Target { name: "orders".into(), generation: generation(n) });
     Value::Subscription(Subscription {
         topic: generation(topic),

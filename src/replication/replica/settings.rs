@@ -5,9 +5,8 @@ use tertulia_base::limits;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::lease::Rules;
-use tertulia_protocol::record::{
-    Ending, Ordering, QueueConfig, RecordState, SubscriptionConfig, TopicConfig, Value,
-};
+use tertulia_protocol::record::{Ending, RecordState, Value};
+use tertulia_protocol::settings::{Ordering, QueueConfig, SubscriptionConfig, TopicConfig};
 use tertulia_protocol::stream::{Bounds, StreamKind};
 
 /// Rules of a reader without a record: its messages neither die nor expire.

@@ -39,7 +39,7 @@ impl PushedLease {
 
     /// For how long the lease may be renewed now, in ms; `None`: that would not lengthen it.
     fn renewal_ms(&self, reading: &Reading, now_ms: u64) -> Option<u64> {
-        let most_ms = u64::try_from(reading.max_renewal_seconds).unwrap_or(0) * 1_000;
+        let most_ms = u64::try_from(reading.delivery.max_renewal_seconds).unwrap_or(0) * 1_000;
         let ends_ms = (now_ms + self.lease_ms).min(self.pushed_ms + most_ms);
         let source = (self.receipt.generation, self.receipt.reader);
         let is_due =

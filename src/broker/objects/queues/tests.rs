@@ -47,7 +47,7 @@ async fn a_queue_is_made_with_defaults_and_then_matches() {
     let (created, made) =
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
     assert!(created);
-    assert_eq!(made.value.config, DEFAULTS);
+    assert_eq!(made.value.config, Default::default());
     assert_eq!((made.value.owner, made.name.as_str()), (ana.user, "q"));
     assert!(broker.objects.keys.unwrap(made.record.generation, &made.value.data_key).is_some());
     for given in [QueueChange::default(), lease(30), replicas(3), bytes(1 << 20)] {

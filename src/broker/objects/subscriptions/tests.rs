@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::DeliveryChange;
 use crate::testing::*;
 use crate::{Broker, Messages, Owned, QueueChange, TopicChange, etag};
 use std::collections::BTreeMap;
@@ -13,7 +14,10 @@ fn into(queue: &str) -> SubscriptionChange {
 }
 
 fn dead(queue: &str) -> SubscriptionChange {
-    SubscriptionChange { dead_letter: Some(queue.to_owned()), ..none() }
+    SubscriptionChange {
+        delivery: DeliveryChange { dead_letter: Some(queue.to_owned()), ..Default::default() },
+        ..none()
+    }
 }
 
 fn pattern(pattern: &str) -> SubscriptionChange {
@@ -82,14 +86,16 @@ async fn a_subscription_is_made_active_and_then_matches() {
     let made = put(&broker, &eva, "a", &none()).await;
     let subscription = made.subscription().unwrap();
     assert_eq!((subscription.phase, subscription.start), (Phase::Active, Start::New));
-    assert_eq!(subscription.config, DEFAULTS);
+    assert_eq!(subscription.config, Default::default());
     let same = SubscriptionChange {
-        lease_seconds: Some(30),
+        delivery: DeliveryChange {
+            lease_seconds: Some(30),
+            dead_letter: Some(String::new()),
+            ..Default::default()
+        },
         start: Some(Start::New),
         filter: Some(Filter::default()),
-        dead_letter: Some(String::new()),
         deliver_to: None,
-        ..none()
     };
     for given in [none(), same] {
         let (created, entry) =
@@ -97,11 +103,14 @@ async fn a_subscription_is_made_active_and_then_matches() {
         assert_eq!((created, entry.record), (false, made.clone()));
     }
     let other = SubscriptionChange {
-        paused: Some(true),
-        max_failures: Some(1),
+        delivery: DeliveryChange {
+            paused: Some(true),
+            max_failures: Some(1),
+            dead_letter: Some("evas".into()),
+            ..Default::default()
+        },
         start: Some(Start::Earliest),
         deliver_to: Some("evas".into()),
-        dead_letter: Some("evas".into()),
         ..pattern("a.#")
     };
     let refused = broker.objects.put_subscription(&eva, "news", "a", &other).await;
@@ -114,15 +123,35 @@ async fn a_subscription_is_made_active_and_then_matches() {
 #[tokio::test]
 async fn what_a_subscription_may_be() {
     let (broker, _, ana, eva) = scene().await;
-    let number =
-        |lease_seconds| SubscriptionChange { lease_seconds: Some(lease_seconds), ..none() };
-    let backoff =
-        SubscriptionChange { backoff_min_seconds: Some(9), backoff_max_seconds: Some(8), ..none() };
+    let number = |lease_seconds| SubscriptionChange {
+        delivery: DeliveryChange { lease_seconds: Some(lease_seconds), ..Default::default() },
+        ..none()
+    };
+    let backoff = SubscriptionChange {
+        delivery: DeliveryChange {
+            backoff_min_seconds: Some(9),
+            backoff_max_seconds: Some(8),
+            ..Default::default()
+        },
+        ..none()
+    };
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     for (given, field) in [
         (number(0), "lease_seconds"),
-        (SubscriptionChange { max_in_flight: Some(0), ..none() }, "max_in_flight"),
-        (SubscriptionChange { max_failures: Some(1_001), ..none() }, "max_failures"),
+        (
+            SubscriptionChange {
+                delivery: DeliveryChange { max_in_flight: Some(0), ..Default::default() },
+                ..none()
+            },
+            "max_in_flight",
+        ),
+        (
+            SubscriptionChange {
+                delivery: DeliveryChange { max_failures: Some(1_001), ..Default::default() },
+                ..none()
+            },
+            "max_failures",
+        ),
         (backoff, "backoff_min_seconds"),
         (pattern("a..b"), "filter.routing_key"),
         (into("no/name"), "deliver_to"),
@@ -221,7 +250,8 @@ async fn some_settings_change_and_others_are_fixed() {
     let update = async |change, etag: Option<&str>| {
         broker.objects.update_subscription(&eva, "news", "a", &change, etag).await
     };
-    let change = SubscriptionChange { lease_seconds: Some(60), ..dead("evas") };
+    let mut change = dead("evas");
+    change.delivery.lease_seconds = Some(60);
     let changed = update(change.clone(), Some(&etag(&made))).await.unwrap();
     assert_eq!(changed.value.config.lease_seconds, 60);
     assert_eq!(changed.value.config.dead_letter.as_deref(), Some("evas"));

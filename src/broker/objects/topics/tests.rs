@@ -39,7 +39,7 @@ async fn a_topic_is_made_with_defaults_and_then_matches() {
     let (created, made) =
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     assert!(created);
-    assert_eq!(made.value.config, DEFAULTS);
+    assert_eq!(made.value.config, Default::default());
     assert!(broker.objects.keys.unwrap(made.record.generation, &made.value.data_key).is_some());
     for by in [&ana, &root] {
         let again = broker.objects.put_topic(by, "news", bytes(1 << 20)).await.unwrap();
@@ -74,9 +74,9 @@ async fn a_name_belongs_to_one_also_at_once() {
 async fn settings_have_bounds() {
     let (broker, _, ana, _) = scene().await;
     let none = TopicChange::default();
-    let retention = |n| TopicChange { retention_seconds: Some(n), ..none };
-    let dedup = |n| TopicChange { dedup_seconds: Some(n), ..none };
-    let max = |n| TopicChange { max_bytes: Some(n), ..none };
+    let retention = |n| TopicChange { retention_seconds: Some(n), ..none.clone() };
+    let dedup = |n| TopicChange { dedup_seconds: Some(n), ..none.clone() };
+    let max = |n| TopicChange { max_bytes: Some(n), ..none.clone() };
     for (given, field) in [
         (bytes(0), "max_message_bytes"),
         (retention(59), "retention_seconds"),
@@ -85,7 +85,7 @@ async fn settings_have_bounds() {
         (dedup(604_801), "dedup_seconds"),
         (max(-1), "max_bytes"),
         (max(1 << 53), "max_bytes"),
-        (TopicChange { replicas: Some(8), ..none }, "replicas"),
+        (TopicChange { replicas: Some(8), ..none.clone() }, "replicas"),
     ] {
         assert_eq!(fault(&broker.objects.put_topic(&ana, "t", given).await.unwrap_err()), field);
     }

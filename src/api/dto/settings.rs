@@ -1,0 +1,146 @@
+//! The JSON form and the OpenAPI schemas of settings, driven by the table in [`tertulia_protocol::settings`].
+
+use super::validate::{Constraint, Faults};
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::json;
+use std::fmt;
+use std::marker::PhantomData;
+use tertulia_protocol::settings::{
+    Change, DeliveryChange, Kind, QueueChange, Setting, TopicChange, Value,
+};
+
+/// The schemas that contain settings, by their name in the OpenAPI document.
+pub const SCHEMAS: [(&str, &[Setting]); 3] = [
+    ("QueueConfig", QueueChange::SETTINGS),
+    ("TopicConfig", TopicChange::SETTINGS),
+    ("SubscriptionConfig", DeliveryChange::SETTINGS),
+];
+
+/// Settings as a JSON object with one field for each setting that is specified.
+#[derive(Clone, Debug, Default)]
+pub struct Settings<C>(pub C);
+
+impl<C: Change> Settings<C> {
+    /// The current settings of an object, for a response.
+    pub fn of(config: &C::Config) -> Self {
+        Self(C::from_config(config))
+    }
+
+    /// Adds an error for each invalid value.
+    pub fn validate(&self, faults: &mut Faults) {
+        for violation in self.0.validate().err().unwrap_or_default() {
+            faults.add(violation.field, violation.message, violation.code);
+        }
+    }
+
+    /// Reads the value of the field `name` from `map`.
+    ///
+    /// # Errors
+    /// An unknown or repeated field, or a value of the wrong type.
+    pub fn read_field<'de, A: MapAccess<'de>>(
+        &mut self,
+        name: &str,
+        map: &mut A,
+    ) -> Result<(), A::Error> {
+        let setting = C::SETTINGS.iter().find(|setting| setting.name == name);
+        let setting = setting.ok_or_else(|| Error::unknown_field(name, &[]))?;
+        if self.0.get(setting.tag).is_some() {
+            return Err(Error::duplicate_field(setting.name));
+        }
+        self.0.set(setting.tag, map.next_value_seed(ValueOf(setting))?);
+        Ok(())
+    }
+}
+
+/// Deserializes a value of the type that a setting has.
+struct ValueOf(&'static Setting);
+
+impl<'de> serde::de::DeserializeSeed<'de> for ValueOf {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
+        Ok(match self.0.kind {
+            Kind::Integer { .. } if self.0.bits == 32 => {
+                Value::Integer(i32::deserialize(from)?.into())
+            }
+            Kind::Integer { .. } => Value::Integer(i64::deserialize(from)?),
+            Kind::Boolean => Value::Boolean(bool::deserialize(from)?),
+            Kind::QueueName => Value::Text(String::deserialize(from)?),
+            Kind::Choice { values, .. } => match String::deserialize(from)? {
+                text if values.contains(&text.as_str()) => Value::Text(text),
+                text => return Err(Error::unknown_variant(&text, values)),
+            },
+        })
+    }
+}
+
+impl<'de, C: Change> Deserialize<'de> for Settings<C> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        struct Fields<C>(PhantomData<C>);
+        impl<'de, C: Change> Visitor<'de> for Fields<C> {
+            type Value = Settings<C>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Settings<C>, A::Error> {
+                let mut settings = Settings::default();
+                while let Some(name) = map.next_key::<String>()? {
+                    settings.read_field(&name, &mut map)?;
+                }
+                Ok(settings)
+            }
+        }
+        from.deserialize_map(Fields(PhantomData))
+    }
+}
+
+impl<C: Change> Serialize for Settings<C> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_map(self.0.values().into_iter().map(|(it, value)| (it.name, to_json(value))))
+    }
+}
+
+fn to_json(value: Value) -> serde_json::Value {
+    match value {
+        Value::Integer(value) => value.into(),
+        Value::Boolean(value) => value.into(),
+        Value::Text(value) => value.into(),
+    }
+}
+
+/// The bounds of a setting, if it has any beyond its type.
+#[must_use]
+pub fn constraint(setting: &Setting) -> Option<Constraint> {
+    match setting.kind {
+        Kind::Integer { min, max, .. } => Some(Constraint::Number(min, max)),
+        Kind::QueueName => Some(Constraint::QueueOrNone),
+        Kind::Boolean | Kind::Choice { .. } => None,
+    }
+}
+
+/// The keywords of a setting's schema, in the order in which the document shows them.
+#[must_use]
+pub fn keywords(setting: &Setting) -> Vec<(&'static str, serde_json::Value)> {
+    let mut keywords = match setting.kind {
+        Kind::Integer { .. } => {
+            vec![("type", "integer".into()), ("format", format!("int{}", setting.bits).into())]
+        }
+        Kind::Boolean => vec![("type", "boolean".into())],
+        Kind::QueueName => vec![("type", "string".into())],
+        Kind::Choice { name, .. } => {
+            vec![("allOf", json!([{ "$ref": format!("#/components/schemas/{name}") }]))]
+        }
+    };
+    // Not the `default` keyword: generated clients would send the default in a PATCH, and so reset the setting.
+    let default = match setting.default_value() {
+        Some(Value::Text(text)) => format!("`{text}`"),
+        Some(value) => value.to_string(),
+        None => "none".to_owned(),
+    };
+    keywords.push(("description", format!("{} Default: {default}.", setting.description()).into()));
+    keywords.extend(constraint(setting).iter().flat_map(Constraint::keywords));
+    keywords
+}

@@ -1,0 +1,97 @@
+//! The settings of queues, topics and subscriptions. Each is declared once, in the table below.
+//!
+//! A row is `tag name: type = default, kind;`, with `, immutable` at the end if the setting cannot change after
+//! creation. Its doc comment is the description that users see. The struct field, range check, OpenAPI schema,
+//! command-line flag, console field and stored form all follow from the row.
+//!
+//! The tag identifies the setting on disk and between nodes. Never change or reuse one. A stored record that lacks
+//! a tag gets the default, so the default of a new setting must keep the previous behavior.
+
+mod group;
+mod spec;
+#[cfg(test)]
+mod tests;
+
+pub use group::{Change, Config};
+pub use spec::{Difference, Kind, Setting, Unit, Value, Violation};
+
+use Kind::{Boolean, QueueName};
+use group::settings;
+use spec::{Field, bytes, choice, count, seconds};
+use tertulia_base::limits::{LEASE_SECONDS_MAX, MESSAGE_BYTES_MAX, REPLICAS_MAX, STREAM_BYTES_MAX};
+
+const DAY: i64 = 86_400;
+const TEN_YEARS: i64 = 3_650 * DAY;
+
+settings! {
+    // Queues and subscriptions.
+    delivery {
+        /// How long a received message stays leased, unless the receive request specifies its own lease.
+        1 lease_seconds: i32 = 30, seconds(1, LEASE_SECONDS_MAX as i64);
+        /// How long the broker keeps renewing the lease of a message pushed to a connected event stream or
+        /// WebSocket. 0 disables renewal.
+        15 max_renewal_seconds: i32 = 1_800, seconds(0, LEASE_SECONDS_MAX as i64);
+        /// The number of failed deliveries after which a message becomes a dead letter. An expired lease counts
+        /// as a failure. 0 means no limit.
+        6 max_failures: i32 = 10, count(0, 1_000);
+        /// The queue that receives dead letters; it must have the same owner. Without one, dead letters stay in
+        /// place. An empty string clears the setting.
+        13 dead_letter: Option<String> = None, QueueName;
+        /// The delay before a message is redelivered after its first failure. It doubles with each further
+        /// failure, and must not exceed the maximum backoff.
+        7 backoff_min_seconds: i32 = 1, seconds(0, DAY);
+        /// The maximum delay before a failed message is redelivered.
+        8 backoff_max_seconds: i32 = 600, seconds(0, DAY);
+        /// The maximum number of messages leased at the same time.
+        10 max_in_flight: i32 = 120_000, count(1, 1_000_000);
+        /// Stops delivery: receives return no messages, and a subscription moves none to its queue.
+        14 paused: bool = false, Boolean;
+    }
+    // Queues and topics.
+    retention {
+        /// How long an unacknowledged message is kept, counted from when it is due.
+        4 retention_seconds: i32 = 1_209_600, seconds(60, TEN_YEARS);
+        /// How long the deduplication key of a message is remembered. With 0, keys are rejected.
+        9 dedup_seconds: i32 = 600, seconds(0, 7 * DAY);
+        /// The maximum size of one message: body, attributes and content type.
+        2 max_message_bytes: i32 = 1 << 20, bytes(1, MESSAGE_BYTES_MAX as i64);
+        /// The maximum total size of all messages. 0 means no limit.
+        11 max_bytes: i64 = 0, bytes(0, STREAM_BYTES_MAX);
+        /// The number of copies of each message, capped at the number of nodes.
+        3 replicas: i32 = 3, count(1, REPLICAS_MAX as i64), immutable; // [F20]
+    }
+    // Queues only.
+    queue {
+        /// How long a new message waits before it can be received, unless its sender specifies a delay. It must
+        /// not exceed the retention.
+        5 delay_seconds: i32 = 0, seconds(0, TEN_YEARS);
+        /// The delivery order: oldest first as long as nothing fails (best effort), or one message of each group
+        /// at a time (group).
+        12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable; // [F20]
+        /// Turns a message whose TTL or retention has expired into a dead letter instead of dropping it.
+        16 dead_letter_expired: bool = false, Boolean;
+    }
+}
+
+choice! {
+    /// In which order messages are received.
+    Ordering {
+        /// In dispatch order, as long as no message is released and no lease expires.
+        BestEffort = "best_effort",
+        /// One message of a group at a time. A failed message blocks its group.
+        Group = "group",
+    }
+}
+
+/// A setting that must not exceed another. It applies to every object that has both.
+struct Limit {
+    lower: &'static str,
+    upper: &'static str,
+    /// Whether a new object's default for `lower` is reduced to fit an explicit `upper`.
+    clamps_default: bool,
+}
+
+const LIMITS: &[Limit] = &[
+    Limit { lower: "delay_seconds", upper: "retention_seconds", clamps_default: false },
+    Limit { lower: "backoff_min_seconds", upper: "backoff_max_seconds", clamps_default: true },
+];

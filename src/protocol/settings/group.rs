@@ -1,0 +1,266 @@
+//! The structs that the settings table expands to, and the operations that all of them share.
+
+use super::{Difference, LIMITS, Limit, Setting, Value, Violation};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The complete settings of a queue, a topic or a subscription.
+///
+/// It is stored and sent as a list of (tag, [`Value`]) pairs. Tags that this version does not know are kept and
+/// written back, so adding a setting does not change the format.
+pub trait Config: Clone + Default {
+    /// The value of every setting, including unknown ones, ordered by tag.
+    fn values(&self) -> Vec<(u16, Value)>;
+
+    /// Sets one value. Returns false, and changes nothing, if it does not fit the setting's type.
+    fn set(&mut self, tag: u16, value: Value) -> bool;
+
+    /// The value of one setting.
+    fn get(&self, tag: u16) -> Option<Value>;
+}
+
+/// The settings that a request specifies. The others keep their current or default value.
+pub trait Change: Default {
+    /// The complete settings that this applies to.
+    type Config: Config;
+    /// The kind of object, for error messages.
+    const OBJECT: &'static str;
+    /// The object's settings, in the order of the table.
+    const SETTINGS: &'static [Setting];
+
+    /// The value specified for one setting.
+    fn get(&self, tag: u16) -> Option<Value>;
+
+    /// Specifies one value. Returns false, and changes nothing, if there is no such setting or the value does not
+    /// fit its type.
+    fn set(&mut self, tag: u16, value: Value) -> bool;
+
+    /// A change that specifies every setting that is set in `config`.
+    fn from_config(config: &Self::Config) -> Self {
+        let mut change = Self::default();
+        for (tag, value) in config.values().into_iter().filter(|(_, value)| !value.is_unset()) {
+            change.set(tag, value);
+        }
+        change
+    }
+
+    /// The specified settings with their values, ordered by tag.
+    fn values(&self) -> Vec<(&'static Setting, Value)> {
+        let given = Self::SETTINGS.iter().filter_map(|it| Some((it, self.get(it.tag)?)));
+        let mut given: Vec<_> = given.collect();
+        given.sort_by_key(|(setting, _)| setting.tag);
+        given
+    }
+
+    /// Checks each specified value on its own.
+    ///
+    /// # Errors
+    /// One violation for each number out of range and each invalid name.
+    fn validate(&self) -> Result<(), Vec<Violation>> {
+        reject(self.values().iter().filter_map(|(setting, value)| setting.validate(value)))
+    }
+
+    /// The specified settings whose value differs from that in `config`.
+    fn differences(&self, config: &Self::Config) -> Vec<Difference> {
+        let differing = self.values().into_iter().filter_map(|(setting, wanted)| {
+            let actual = config.get(setting.tag).filter(|actual| *actual != wanted)?.to_string();
+            Some(Difference { field: setting.name, wanted: wanted.to_string(), actual })
+        });
+        differing.collect()
+    }
+
+    /// The settings of a new object: the defaults, overridden by this change.
+    ///
+    /// # Errors
+    /// Violations for settings that contradict each other.
+    fn create(&self) -> Result<Self::Config, Vec<Violation>> {
+        let mut config = Self::Config::default();
+        for (_, lower, upper) in limits::<Self>().filter(|(limit, ..)| limit.clamps_default) {
+            if let (Some(Value::Integer(default)), Some(Value::Integer(max))) =
+                (config.get(lower), self.get(upper))
+            {
+                config.set(lower, Value::Integer(default.min(max)));
+            }
+        }
+        apply(self, config)
+    }
+
+    /// The settings of an existing object after this change.
+    ///
+    /// # Errors
+    /// Violations for immutable settings that would change, or for settings that would contradict each other.
+    fn update(&self, config: &Self::Config) -> Result<Self::Config, Vec<Violation>> {
+        let changed = self.values().into_iter().filter(|(setting, value)| {
+            setting.immutable && config.get(setting.tag).as_ref() != Some(value)
+        });
+        reject(changed.map(|(Setting { name, .. }, _)| Violation {
+            field: name,
+            code: "immutable",
+            message: format!("`{name}` is fixed once the {} exists", Self::OBJECT),
+        }))?;
+        apply(self, config.clone())
+    }
+}
+
+/// The limits between settings that `C` has, with the tags of the lower and the upper setting.
+fn limits<C: Change>() -> impl Iterator<Item = (&'static Limit, u16, u16)> {
+    let tag = |name| C::SETTINGS.iter().find(|it| it.name == name).map(|it| it.tag);
+    LIMITS.iter().filter_map(move |limit| Some((limit, tag(limit.lower)?, tag(limit.upper)?)))
+}
+
+fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<Violation>> {
+    for (setting, value) in change.values() {
+        config.set(setting.tag, value);
+    }
+    reject(limits::<C>().filter_map(|(Limit { lower, upper, .. }, lower_tag, upper_tag)| {
+        match (config.get(lower_tag)?, config.get(upper_tag)?) {
+            (Value::Integer(low), Value::Integer(high)) if low > high => Some(Violation {
+                // The error names a field that the request contains.
+                field: if change.get(lower_tag).is_some() { lower } else { upper },
+                code: "range",
+                message: format!("`{lower}` ({low}) must not exceed `{upper}` ({high})"),
+            }),
+            _ => None,
+        }
+    }))?;
+    Ok(config)
+}
+
+fn reject(violations: impl Iterator<Item = Violation>) -> Result<(), Vec<Violation>> {
+    let violations: Vec<_> = violations.collect();
+    if violations.is_empty() { Ok(()) } else { Err(violations) }
+}
+
+pub(super) fn serialize<S: Serializer>(config: &impl Config, to: S) -> Result<S::Ok, S::Error> {
+    config.values().serialize(to)
+}
+
+/// A known tag with a value of the wrong type is an error: falling back to the default could silently change how
+/// messages are ordered or how long they are kept.
+pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(from: D) -> Result<C, D::Error> {
+    let mut config = C::default();
+    for (tag, value) in Vec::<(u16, Value)>::deserialize(from)? {
+        if !config.set(tag, value) {
+            return Err(D::Error::custom(format_args!("invalid value for setting {tag}")));
+        }
+    }
+    Ok(config)
+}
+
+/// Expands the table into a [`Config`] and a [`Change`] struct for each kind of object.
+macro_rules! settings {
+    (delivery { $($delivery:tt)* } retention { $($retention:tt)* } queue { $($queue:tt)* }) => {
+        settings!(@object "queue" QueueConfig QueueChange { $($delivery)* $($retention)* $($queue)* });
+        settings!(@object "topic" TopicConfig TopicChange { $($retention)* });
+        settings!(@object "subscription" SubscriptionConfig DeliveryChange { $($delivery)* });
+        settings!(@subset delivery SubscriptionConfig { $($delivery)* });
+        settings!(@subset retention TopicConfig { $($retention)* });
+    };
+
+    (@subset $method:ident $config:ident {
+        $($(#[$meta:meta])+ $tag:literal $name:ident: $type:ty = $($rest:expr),+;)+
+    }) => {
+        impl QueueConfig {
+            #[doc = concat!("The settings that a queue shares with a [`", stringify!($config), "`].")]
+            #[must_use]
+            pub fn $method(&self) -> $config {
+                $config { $($name: Clone::clone(&self.$name),)+ unknown: Default::default() }
+            }
+        }
+    };
+
+    (@immutable) => { false };
+    (@immutable immutable) => { true };
+
+    (@object $object:literal $config:ident $change:ident {
+        $($(#[doc = $doc:literal])+ $tag:literal $name:ident: $type:ty = $default:expr, $kind:expr $(, $flag:ident)?;)+
+    }) => {
+        #[doc = concat!("The settings of a ", $object, ".")]
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct $config {
+            $($(#[doc = $doc])+ pub $name: $type,)+
+            /// Settings written by a newer version, by tag.
+            pub unknown: std::collections::BTreeMap<u16, Value>,
+        }
+
+        impl Default for $config {
+            fn default() -> Self {
+                Self { $($name: $default,)+ unknown: Default::default() }
+            }
+        }
+
+        // A tag that is used twice would make one of the settings unreachable.
+        #[deny(unreachable_patterns)]
+        impl Config for $config {
+            fn values(&self) -> Vec<(u16, Value)> {
+                let mut values = self.unknown.clone();
+                $(values.insert($tag, self.$name.to_value());)+
+                values.into_iter().collect()
+            }
+
+            fn set(&mut self, tag: u16, value: Value) -> bool {
+                match tag {
+                    $($tag => Field::from_value(value).map(|value| self.$name = value).is_some(),)+
+                    _ => {
+                        self.unknown.insert(tag, value);
+                        true
+                    }
+                }
+            }
+
+            fn get(&self, tag: u16) -> Option<Value> {
+                match tag {
+                    $($tag => Some(self.$name.to_value()),)+
+                    _ => self.unknown.get(&tag).cloned(),
+                }
+            }
+        }
+
+        impl serde::Serialize for $config {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                group::serialize(self, to)
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $config {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                group::deserialize(from)
+            }
+        }
+
+        #[doc = concat!("The settings of a ", $object, " that a request specifies.")]
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub struct $change {
+            $($(#[doc = $doc])+ pub $name: Option<<$type as Field>::Input>,)+
+        }
+
+        impl Change for $change {
+            type Config = $config;
+            const OBJECT: &'static str = $object;
+            const SETTINGS: &'static [Setting] = &[$(Setting {
+                tag: $tag,
+                name: stringify!($name),
+                kind: $kind,
+                bits: 8 * size_of::<$type>(),
+                immutable: settings!(@immutable $($flag)?),
+                doc: concat!($($doc),+),
+                default: || <$type>::to_value(&$default),
+            },)+];
+
+            fn get(&self, tag: u16) -> Option<Value> {
+                match tag {
+                    $($tag => self.$name.as_ref().map(Field::to_value),)+
+                    _ => None,
+                }
+            }
+
+            fn set(&mut self, tag: u16, value: Value) -> bool {
+                match tag {
+                    $($tag => Field::from_value(value).map(|value| self.$name = Some(value)).is_some(),)+
+                    _ => false,
+                }
+            }
+        }
+    };
+}
+pub(super) use settings;
