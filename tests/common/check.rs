@@ -77,7 +77,7 @@ impl History {
     }
 }
 
-/// A line of a history file: an operation on one message by one client. `src/bench/history.rs`
+/// A line of a history file: an operation on one message by one client. `src/client/bench/history.rs`
 /// describes the fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -125,7 +125,7 @@ fn other_nodes_find_a_node_next_to_where_clients_do() {
     }
 }
 
-/// A node that is in a cluster already starts with any seeds: see `tests/nodes/birth.rs`.
+/// A node that is in a cluster already starts with any seeds: see `tests/integration/nodes/birth.rs`.
 #[test]
 fn f13_seeds_that_do_not_fit_a_birth_are_named_with_the_fix() {
     for (file, key, fix) in [

@@ -3,7 +3,7 @@
 # bridge in a fourth, where the clients are and the faults are made. As root, on Linux with ip, nft
 # and libfaketime (Debian: iproute2 nftables faketime).
 #
-#   tests/chaos/netns.sh RESULTS [SECONDS [LANES]]
+#   tests/faults/chaos/netns.sh RESULTS [SECONDS [LANES]]
 #
 # Runs each workload under each kind of fault for SECONDS (20), LANES cells at once (1), and appends a line
 # of JSON about each to RESULTS. Run again, it goes on where it was ended. CHAOS_ONLY=WORDS runs those cells
@@ -11,7 +11,7 @@
 # born alone and has taken the two others in.
 set -eu -o pipefail
 results=$(realpath "${1:?the file of results}")
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 for tool in ip nft jq; do
   command -v $tool >/dev/null || { echo "netns: $tool is missing" >&2; exit 1; }
 done

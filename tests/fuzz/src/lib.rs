@@ -1,7 +1,7 @@
 //! Laws of everything that reads what comes from outside: a function for each reader, which takes
 //! any bytes at all and panics when a law is broken.
 //!
-//! `cargo fuzz` looks for such bytes by itself (`fuzz_targets/`); `tests/fuzz.rs` tries the same
+//! `cargo fuzz` looks for such bytes by itself (`fuzz_targets/`); `tests/fuzz/replay.rs` tries the same
 //! ones at every run.
 #![allow(clippy::unwrap_used)]
 

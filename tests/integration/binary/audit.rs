@@ -1,5 +1,5 @@
 //! One run through everything that the audit log notes, over HTTPS on the real binary: its lines are those of
-//! `tests/audit.tsv`, written by hand, and nothing else; and no secret is among them.
+//! `tests/integration/binary/audit.tsv`, written by hand, and nothing else; and no secret is among them.
 #![allow(clippy::unwrap_used)]
 
 use super::common::eventually::eventually;

@@ -1,5 +1,5 @@
 //! Which caller may do what: every operation of the document, called by every kind of caller, over HTTPS on
-//! the real binary. The expected answers are in `tests/rights.tsv`. A new operation needs a row there, and,
+//! the real binary. The expected answers are in `tests/integration/binary/rights.tsv`. A new operation needs a row there, and,
 //! where its path has a new parameter, a line in [`World::prepared`].
 #![allow(clippy::unwrap_used)]
 

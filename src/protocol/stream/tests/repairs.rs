@@ -88,7 +88,7 @@ fn r13_g18_what_a_damaged_row_took_with_it_comes_again_and_what_is_settled_does_
     assert_eq!(b.stream.lacks_keyed(&a.stream.keyed_facts(7, None, 9, 4)).len(), 1);
 }
 
-/// Found by `tests/model`: the second vote on an acknowledgement came late. The message had been leased to
+/// Found by `src/protocol/tests/model`: the second vote on an acknowledgement came late. The message had been leased to
 /// another client there meanwhile, and repair had told of the first vote.
 #[test]
 fn f4_what_repair_settles_over_a_lease_is_nobody_elses_word_while_it_runs() {
