@@ -526,7 +526,7 @@ fn every_crate_is_tested_linted_and_documented() {
         let name = member.strip_prefix(root).unwrap().display();
         assert!(workspace.contains(&format!("  \"{name}\",")), "{name} is not in default-members");
         let (manifest, lib) = (read(&member.join("Cargo.toml")), read(&member.join("lib.rs")));
-        for line in ["version.workspace = true", "[lints]\nworkspace = true"] {
+        for line in ["version.workspace = true", "[lints]\nworkspace = true", "workspace-hack"] {
             assert!(manifest.contains(&format!("\n{line}")), "{name}/Cargo.toml lacks `{line}`");
         }
         for text in [
@@ -543,6 +543,19 @@ fn every_crate_is_tested_linted_and_documented() {
         let name = program.split('"').nth(1).unwrap();
         let flag = format!("\"--test={name}\"");
         assert!(aliases.contains(&flag), "neither `cargo test` nor `cargo test-slow` runs {name}");
+    }
+}
+
+#[test]
+fn the_workspace_hack_has_every_dependency() {
+    let (_, table) =
+        include_str!("../../Cargo.toml").split_once("[workspace.dependencies]").unwrap();
+    let lines = table.lines().take_while(|line| !line.starts_with('['));
+    let names = lines.filter_map(|line| Some(line.split_once(" = ")?.0));
+    for name in names.filter(|name| !name.starts_with("tertulia-") && *name != "workspace-hack") {
+        let line = format!("\n{name}.workspace = true");
+        let hack = include_str!("../workspace-hack/Cargo.toml");
+        assert!(hack.contains(&line), "add {name} to tests/workspace-hack/Cargo.toml");
     }
 }
 
