@@ -238,6 +238,7 @@ mod tests {
 
         /// A member that rested and returns votes before it has copied anything.
         #[test]
+        #[cfg_attr(debug_assertions, ignore = "slow")]
         fn g19_no_majority_with_one_that_returns_misses_what_was_decided_without_it(
             count in 2..9u64, wanted in 1..8usize, slot in 0..256u16, masks in any::<[u16; 3]>(),
         ) {
@@ -261,6 +262,7 @@ mod tests {
         /// [R2, R48]: whatever was decided before, during or after a change is known to one node of every
         /// majority afterwards, if each replica that has to copy has done so from a read quorum of the old ones.
         #[test]
+        #[cfg_attr(debug_assertions, ignore = "slow")]
         fn r48_no_majority_misses_what_was_decided_before_a_change(
             count in 2..9u64, wanted in 1..8usize, slot in 0..256u16, masks in any::<[u16; 3]>(),
             kind in 0..5u8, more in 0..4u8,

@@ -145,6 +145,7 @@ fn measured(nodes: usize) -> Vec<Shares> {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow")]
 fn g19_as_much_works_as_readme_says_while_nodes_are_away() {
     if crate::number("SIM_SEED").is_some() {
         return;

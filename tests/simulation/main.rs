@@ -54,9 +54,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const FAULTS_MS: u64 = 30_000;
 const LATENCY_MAX_MS: u64 = 12;
 const TICK: Duration = Duration::from_millis(2);
+/// The seeds of the slow tier. That many must reach every fault and every coverage point.
 const SEEDS: u64 = 200;
+/// The seeds of the fast tier, where an unoptimized seed takes half a minute.
+const SAMPLE_SEEDS: u64 = 2;
 /// A run that takes longer than this hangs, and is ended.
-const RUN_SECONDS: u64 = 120;
+const RUN_SECONDS: u64 = if cfg!(debug_assertions) { 600 } else { 120 };
 const MARK: &str = "SIM-REPORT ";
 
 /// The results of one run.
@@ -319,7 +322,8 @@ fn seeds() {
     if number("SIM_SEED").is_some() {
         return;
     }
-    let (count, first) = (number("SIM_SEEDS").unwrap_or(SEEDS), number("SIM_FIRST").unwrap_or(1));
+    let default = if cfg!(debug_assertions) { SAMPLE_SEEDS } else { SEEDS };
+    let (count, first) = (number("SIM_SEEDS").unwrap_or(default), number("SIM_FIRST").unwrap_or(1));
     let next = AtomicU64::new(first);
     let reports = Mutex::new(Vec::new());
     let began = Instant::now();
@@ -399,6 +403,7 @@ fn seeds() {
 /// Seeds beyond the usual ones, which met rare failures: a change that waits for members that are lost (1415),
 /// and a folder from before its node joined (1613).
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow")]
 fn seeds_that_once_failed() {
     if number("SIM_SEED").is_some() {
         return;
@@ -411,6 +416,7 @@ fn seeds_that_once_failed() {
 
 /// A seed determines a run: the same seed gives the same trace, line by line, and another seed another trace.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow")]
 fn meta() {
     if number("SIM_SEED").is_some() {
         return;
@@ -436,6 +442,7 @@ fn meta() {
 /// An older copy of a folder is detected although one member is slow to commit: the slow member does not keep
 /// the others from learning in time how far the node had come.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow")]
 fn r4_a_slow_member_hides_no_older_copy() {
     if number("SIM_SEED").is_some() {
         return;

@@ -78,6 +78,7 @@ impl Worker {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow")]
 fn a_spare_replica_saves_commits_and_keeps_no_client_waiting() {
     if crate::number("SIM_SEED").is_some() {
         return;

@@ -344,6 +344,7 @@ mod tests {
     proptest! {
         /// Where no other replica moves, no other node copies.
         #[test]
+        #[cfg_attr(debug_assertions, ignore = "slow")]
         fn one_more_node_in_any_zone_is_the_only_one_that_copies(
             count in 5..12u64, zones in 1..5u64, new in 100..200u64,
         ) {

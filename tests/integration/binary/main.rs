@@ -1,4 +1,4 @@
-//! The real binary, as people and programs use it: over HTTPS, on the command line, and killed.
+//! The real binary, as people and programs use it: over HTTPS and on the command line.
 #![allow(clippy::unwrap_used)]
 
 mod audit;
@@ -6,7 +6,6 @@ mod bench;
 mod command_line;
 #[path = "../../common/mod.rs"]
 mod common;
-mod kill;
 mod processes;
 mod push;
 mod rights;

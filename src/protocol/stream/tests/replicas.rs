@@ -442,7 +442,9 @@ fn thousand() -> ProptestConfig {
         RngSeed::Random => RngSeed::Fixed(1),
         given => given,
     };
-    let (cases, max_shrink_time) = (1_000, 5_000);
+    // The fast tier runs a sample.
+    let cases = if cfg!(debug_assertions) { 50 } else { 1_000 };
+    let max_shrink_time = 5_000;
     ProptestConfig { cases, max_shrink_time, failure_persistence: None, rng_seed, ..config }
 }
 

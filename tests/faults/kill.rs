@@ -4,9 +4,12 @@
 //! queue for them.
 #![allow(clippy::unwrap_used)]
 
-use super::common::check::{Event, History};
-use super::common::one::Dice;
-use super::common::process::Process;
+#[path = "../common/mod.rs"]
+mod common;
+
+use common::check::{Event, History};
+use common::one::Dice;
+use common::process::Process;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
