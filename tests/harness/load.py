@@ -1,0 +1,30 @@
+"""Preparing a node for the tests and benchmarks that measure its memory under load."""
+
+import contextlib
+import resource
+
+from . import MIB
+from .waiting import wait_until
+
+
+def raise_open_file_limit():
+    """Raises the soft limit to the hard limit, for this process and the nodes that it starts from now on."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def add_victim_and_attacker(node):
+    """Registers `victim`, the administrator, and `mallory`. Each gets a queue with the user's name."""
+    for user in ("victim", "mallory"):
+        node.register(user).expect(201, "PUT", f"/v1/queues/{user}", {"max_message_bytes": 16 * MIB})
+    return node
+
+
+def let_memory_settle(node):
+    """Gives the allocator up to three seconds to return the memory used for password hashing. It need not."""
+    def has_settled():
+        node.admin.expect(200, "GET", "/v1/users/me")
+        return node.memory() <= 100 * MIB
+    with contextlib.suppress(AssertionError):
+        wait_until("memory is returned", has_settled, timeout=3, interval=0.1)
+    node.admin.expect(200, "GET", "/v1/users/me")

@@ -1,0 +1,133 @@
+"""One broker process."""
+
+import os
+import re
+import signal
+import socket
+from pathlib import Path
+
+from .client import NETWORK_ERRORS, Client, tls_context
+from .waiting import wait_until
+
+PASSWORD = "correct horse"
+START_TIMEOUT_SECONDS = 60
+STOP_TIMEOUT_SECONDS = 20
+
+
+class Node:
+    """A node that can be stopped and restarted. Create it with `Sandbox.node`.
+
+    `settings` are environment variables without the prefix `TERTULIA_`; a change applies at the next start.
+    `tokens` has the session token of each user created by `register`.
+    """
+
+    def __init__(self, sandbox, name, port, settings):
+        self.sandbox, self.name, self.port, self.binary = sandbox, name, port, sandbox.binary
+        self.settings = {"DATA_DIR": sandbox.directory / name, "HTTP__LISTEN": f"127.0.0.1:{port}"} | settings
+        self.data_dir = Path(self.settings["DATA_DIR"])
+        self.ca_file = self.data_dir / "ca.pem"
+        self.url, self.peer_port = f"https://localhost:{port}", port + 1
+        self.process, self.tokens = None, {}
+
+    def environment(self):
+        """The node's whole environment. It inherits no settings from the calling shell."""
+        inherited = {name: os.environ[name] for name in ("PATH", "RUST_BACKTRACE") if name in os.environ}
+        return inherited | {f"TERTULIA_{name}": str(value) for name, value in self.settings.items()}
+
+    def spawn(self, args=("serve",), wrapper=(), env=(), output=None):
+        """Starts the process without waiting. `wrapper` precedes the binary on the command line."""
+        self.process = self.sandbox.spawn(self.name, [*wrapper, self.binary, *args], self.environment() | dict(env), output)
+        return self
+
+    def start(self, **options):
+        """Starts the process, as `spawn` does, and waits until the node is ready."""
+        return self.spawn(**options).wait_until_ready()
+
+    def wait_until_ready(self, timeout=START_TIMEOUT_SECONDS, interval=0.02):
+        wait_until(f"{self.name} is ready", lambda: self.status("/readyz") == 200, timeout, interval)
+        return self
+
+    def status(self, path, user=None):
+        """The status of a GET request, or None if the node is not listening yet. Fails if the process has exited."""
+        self._check_running()
+        try:
+            return self.client(user).request("GET", path).status
+        except NETWORK_ERRORS:
+            return None
+
+    def announced_url(self, path):
+        """Waits for the startup banner and returns the URL in it that ends with `path`."""
+        def find():
+            self._check_running()
+            return re.search(rf"(https?://\S+{re.escape(path)})\s", self.log())
+        return wait_until(f"{self.name} prints the URL of {path}", find, START_TIMEOUT_SECONDS)[1]
+
+    def _check_running(self):
+        assert self.process.poll() is None, f"{self.name} exited with {self.process.returncode}:\n{self.log()[-2000:]}"
+
+    def stop(self, timeout=STOP_TIMEOUT_SECONDS):
+        """Sends SIGTERM and checks that the node exits cleanly."""
+        self.process.terminate()
+        assert self.process.wait(timeout) == 0, f"{self.name} exited with {self.process.returncode}"
+
+    def kill(self):
+        """Sends SIGKILL and checks that the node was still running."""
+        self.process.kill()
+        assert self.process.wait() == -signal.SIGKILL, f"{self.name} had exited with {self.process.returncode}"
+
+    def authorization(self, user):
+        return f"Bearer {self.tokens[user]}"
+
+    def client(self, user=None, **options):
+        """A `Client` that is logged in as `user`, or anonymous."""
+        return Client(self.port, self.ca_file, user and self.authorization(user), **options)
+
+    @property
+    def admin(self):
+        """A `Client` for the first registered user, who is the administrator."""
+        return self.client(next(iter(self.tokens)))
+
+    def register(self, user, **options):
+        """Creates a user and logs in. Returns a `Client` for that user."""
+        self.client(**options).expect(201, "POST", "/v1/users", {"username": user, "password": PASSWORD})
+        self.tokens[user] = self.log_in(user, **options)
+        return self.client(user, **options)
+
+    def log_in(self, user, **options):
+        """Creates a session and returns its token."""
+        return self.client(**options).expect(201, "POST", "/v1/sessions", {"username": user, "password": PASSWORD})["token"]
+
+    def connect(self, tls=True, alpn=None, source="127.0.0.1", port=None, timeout=20):
+        """A socket for tests that write their own bytes. Unless they close it, it stays open until teardown."""
+        stream = socket.create_connection(("127.0.0.1", port or self.port), timeout, (source, 0))
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls:
+            stream = tls_context(self.ca_file, alpn).wrap_socket(stream, server_hostname="localhost")
+        return self.sandbox.cleanup.enter_context(stream)
+
+    def metrics(self, user=None):
+        """The value of each series that `user` may see, by name with labels."""
+        lines = self.client(user).expect(200, "GET", "/metrics").splitlines()
+        samples = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
+        return {series: float(value) for series, value in samples}
+
+    def metric_sum(self, prefix, user=None):
+        return sum(value for series, value in self.metrics(user).items() if series.startswith(prefix))
+
+    def wait_for_metric(self, prefix, minimum, user=None):
+        """Waits until the series that start with `prefix` add up to at least `minimum`."""
+        wait_until(lambda: f"{prefix} reaches {minimum}; it is {self.metric_sum(prefix, user)}",
+                   lambda: self.metric_sum(prefix, user) >= minimum)
+
+    def memory(self, field="VmRSS"):
+        """Resident memory in bytes, or its peak with `VmHWM`."""
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(re.search(rf"{field}:\s*(\d+)", status)[1]) * 1024
+
+    def cpu_seconds(self):
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def log(self):
+        """Standard output and standard error of all runs of this node."""
+        return self.sandbox.log(self.name)
