@@ -1,0 +1,138 @@
+"""Options, fixtures and scheduling for the end-to-end tests. Run the tests with run.sh."""
+
+import contextlib
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+pytest.register_assert_rewrite("contract", "console.helpers")
+
+from harness import ROOT, Sandbox, exit_on_sigterm  # noqa: E402
+
+HERE = Path(__file__).parent
+# Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
+LONGEST_FIRST = ["console", "test_generated_clients", "test_api_fuzzing", "test_health", "test_guides", "test_problems"]
+LOG_TAIL_LINES = 25
+CHROMIUM_FLAGS = [
+    "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking",
+    "--disable-component-update", "--disable-sync", "--no-first-run",
+]
+OPEN_SANDBOXES = pytest.StashKey[list]()
+
+
+def pytest_addoption(parser):
+    add = parser.getgroup("tertulia").addoption
+    add("--binary", type=Path, default=ROOT / "target/release/tertulia", help="the broker to test")
+    add("--screenshots", type=Path, metavar="DIR", help="save screenshots of the console and of Swagger UI")
+    add("--console-from-disk", action="store_true", help="serve the console from the sources instead of the binary")
+    add("--console-queues", type=int, default=10_000, help="queues in the console's largest list: 100 to 10,000")
+    add("--console-loads", type=int, default=1, help="page loads for each load time that the console tests print")
+    add("--fuzz-examples", type=int, default=40, help="requests that Schemathesis generates for each operation")
+    add("--fuzz-seed", type=int, default=1, help="the seed of Schemathesis")
+    add("--fuzz-seconds", type=int, default=0, help="keep generating requests for this long, for each document")
+
+
+def pytest_configure(config):
+    config.stash[OPEN_SANDBOXES] = []
+    # Shell scripts and the command-line client would inherit these.
+    for name in [name for name in os.environ if name.startswith("TERTULIA_")]:
+        del os.environ[name]
+    exit_on_sigterm()
+
+
+def pytest_sessionstart(session):
+    binary = session.config.option.binary
+    if not session.config.option.collectonly and not (binary.is_file() and os.access(binary, os.X_OK)):
+        raise pytest.UsageError(f"{binary} is not an executable: run `cargo build --release`, or pass --binary PATH")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    def group(item):
+        return item.path.relative_to(HERE).parts[0].removesuffix(".py")
+
+    items.sort(key=lambda item: LONGEST_FIRST.index(group(item)) if group(item) in LONGEST_FIRST else len(LONGEST_FIRST))
+    for item in items:
+        # One worker runs a whole module or package, in order, so its tests can share nodes.
+        if not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(group(item)))
+        if item.get_closest_marker("root") and os.geteuid() != 0:
+            item.add_marker(pytest.mark.skip(reason="needs root to mount file systems or switch users"))
+        if group(item) == "test_api_fuzzing":
+            item.add_marker(pytest.mark.timeout(1200 + config.option.fuzz_seconds))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    if report.skipped and os.environ.get("CI") == "true":
+        report.outcome, report.longrepr = "failed", f"No test may be skipped in CI: {report.longrepr}"
+    elif report.failed:
+        for sandbox in item.config.stash[OPEN_SANDBOXES]:
+            for name, log in sandbox.logs().items():
+                report.sections.append((f"end of the log of {name}", "\n".join(log.splitlines()[-LOG_TAIL_LINES:])))
+    return report
+
+
+@pytest.fixture(scope="session")
+def open_sandbox(pytestconfig):
+    """A context manager for a `Sandbox` whose logs appear in failure reports. For fixtures of any scope."""
+    @contextlib.contextmanager
+    def opened():
+        with Sandbox(pytestconfig.option.binary) as sandbox:
+            pytestconfig.stash[OPEN_SANDBOXES].append(sandbox)
+            try:
+                yield sandbox
+            finally:
+                pytestconfig.stash[OPEN_SANDBOXES].remove(sandbox)
+    return opened
+
+
+@pytest.fixture
+def sandbox(open_sandbox):
+    """A directory and ports for this test. Use it to start nodes with special settings, and other programs."""
+    with open_sandbox() as sandbox:
+        yield sandbox
+
+
+@pytest.fixture
+def node(sandbox):
+    """A running node with the default settings and no users."""
+    return sandbox.node().start()
+
+
+@pytest.fixture
+def client(node):
+    """A client of `node`, logged in as its administrator `alice`."""
+    return node.register("alice")
+
+
+@pytest.fixture
+def cluster(sandbox):
+    """Three running nodes with the administrator `alice`."""
+    cluster = sandbox.cluster().start()
+    cluster.nodes[0].register("alice")
+    return cluster
+
+
+@pytest.fixture(scope="session")
+def node_modules():
+    """The directory into which run.sh installs the packages of package.json."""
+    directory = ROOT / "target/e2e/node_modules"
+    assert directory.is_dir(), "the npm packages are missing: run `tests/e2e/run.sh --install-only`"
+    return directory
+
+
+@pytest.fixture(scope="session")
+def browser():
+    """The system's Chromium, or the one that the variable CHROMIUM names."""
+    from playwright.sync_api import sync_playwright
+
+    executable = shutil.which(os.environ.get("CHROMIUM", "chromium"))
+    assert executable, "Chromium is missing: run `tests/e2e/run.sh --install-only`"
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=executable, args=CHROMIUM_FLAGS)
+        yield browser
+        browser.close()

@@ -1,0 +1,89 @@
+#!/usr/bin/env bash
+# Installs what the end-to-end tests need, and runs them.
+#
+#   tests/e2e/run.sh                             build the release binary and run all tests
+#   tests/e2e/run.sh --binary PATH               test this binary instead of building one
+#   tests/e2e/run.sh tests/e2e/test_health.py    other arguments go to pytest, too
+#   tests/e2e/run.sh -m 'not exclusive'          only the first pass
+#   tests/e2e/run.sh -m exclusive                only the second pass
+#   tests/e2e/run.sh --install-only
+#
+# The first pass runs modules in parallel. The second runs the tests marked `exclusive` one at a time: they measure
+# latency or memory, and need an otherwise idle machine. E2E_WORKERS=0 runs the first pass serially, for `-s` or `--pdb`.
+#
+# Missing programs are installed with apt. Python and npm packages go under target/e2e. Needs Python 3.11 or newer.
+set -euo pipefail
+here=$(realpath "$(dirname "$0")")
+root=$(realpath "$here/../..")
+tools=$root/target/e2e
+# HAProxy is in sbin, which is not on the PATH of an ordinary Debian user.
+PATH=$PATH:/usr/sbin
+
+install_programs() {
+  local entry missing=() sudo=()
+  for entry in chromium curl haproxy javac:default-jdk-headless jq npm openssl pkill:procps promtool:prometheus; do
+    command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+  done
+  python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+  [ ${#missing[@]} -gt 0 ] || return 0
+  echo "Installing with apt: ${missing[*]}"
+  [ "$(id -u)" = 0 ] || sudo=(sudo)
+  "${sudo[@]}" apt-get update -q
+  "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -qy --no-install-recommends ca-certificates "${missing[@]}"
+}
+
+# A copy of each package list records what has been installed.
+install_packages() {
+  mkdir -p "$tools"
+  if ! cmp -s "$here/requirements.txt" "$tools/venv/requirements.txt"; then
+    python3 -m venv --clear "$tools/venv"
+    "$tools/venv/bin/python" -m pip install -q --disable-pip-version-check --no-compile -r "$here/requirements.txt"
+    cp "$here/requirements.txt" "$tools/venv"
+  fi
+  if ! cmp -s "$here/package.json" "$tools/node_modules/.installed.json"; then
+    cp "$here/package.json" "$tools"
+    npm install --prefix "$tools" --loglevel error --no-audit --no-fund --no-package-lock --ignore-scripts
+    cp "$here/package.json" "$tools/node_modules/.installed.json"
+  fi
+}
+
+args=() markers= binary= paths=("$here")
+while [ $# -gt 0 ]; do
+  case $1 in
+    --install-only) install_programs; install_packages; exit ;;
+    --binary) binary=${2:?--binary needs a path}; shift ;;
+    --binary=*) binary=${1#*=} ;;
+    -m) markers=${2:?-m needs an expression}; shift ;;
+    --ignore | --deselect) args+=("$1=${2:?$1 needs a path}"); shift ;;
+    *)
+      args+=("$1")
+      # An argument that names tests replaces the default, which is all of them.
+      if [[ $(realpath -qe -- "${1%%::*}") == "$here"* ]]; then paths=(); fi
+      ;;
+  esac
+  shift
+done
+
+install_programs
+install_packages
+if [ -z "$binary" ]; then
+  (cd "$root" && cargo build --release --locked)
+  binary=${CARGO_TARGET_DIR:-$root/target}/release/tertulia
+fi
+
+# pytest exits with 5 if it selects no test. That is an error only if it happens in both passes.
+status=5
+run_pass() {
+  local code=0
+  "$tools/venv/bin/python" -m pytest -c "$here/../pytest.ini" "${paths[@]}" --binary="$binary" \
+    -m "$1${markers:+ and ($markers)}" "${args[@]}" --numprocesses "$2" || code=$?
+  case $code in
+    0) [ $status != 5 ] || status=0 ;;
+    1) status=1 ;;
+    5) ;;
+    *) exit $code ;;
+  esac
+}
+[ "$markers" = exclusive ] || run_pass 'not exclusive' "${E2E_WORKERS:-4}"
+[ "$markers" = 'not exclusive' ] || run_pass exclusive 0
+exit $status
