@@ -2,12 +2,13 @@
 # Runs cluster/README.md: three nodes behind HAProxy, one of them killed. Every block tagged `sh`, in
 # order, in one shell, in a copy of that folder.
 #
-#   tests/cluster.sh path/to/tertulia
+#   tests/e2e/cluster_guide.sh path/to/tertulia [PORT]
 #
-# Ports are those of the folder and 20000 more. The first block that fails ends the run.
+# The ports from 7500 up are moved to PORT, a multiple of 100. The first block that fails ends the run.
 set -u -o pipefail
 bin=$(realpath "${1:?the path of the binary}")
-folder=$(realpath "$(dirname "$0")/../cluster")
+folder=$(realpath "$(dirname "$0")/../../cluster")
+port=${2:-17500}
 work=$(mktemp -d)
 
 # Only processes that run from here are ours to end.
@@ -24,7 +25,7 @@ trap clean EXIT
 trap 'exit 130' INT TERM
 
 for file in "$folder"/*; do
-  sed 's/\b75\([0-4][01]\)\b/275\1/g' "$file" >"$work/$(basename "$file")"
+  sed "s/\b75\([0-4][01]\)\b/$((port / 100))\1/g" "$file" >"$work/$(basename "$file")"
 done
 mkdir "$work/bin"
 ln -s "$bin" "$work/bin/tertulia"

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Walks through everything a user can do on one node, with curl, against the real binary.
 #
-#   tests/walk.sh path/to/tertulia
+#   tests/e2e/curl_walkthrough.sh path/to/tertulia [PORT]
 #
 # Each step says what it expects; the first that differs ends the walk with exit code 1. The walk
 # runs in a folder of its own on ports of its own and takes the node down at the end.
 set -u
 bin=$(realpath "${1:?the path of the binary}")
-port=${WALK_PORT:-17420}
+port=${2:-17420}
 work=$(mktemp -d)
 cd "$work" || exit 1
 steps=0

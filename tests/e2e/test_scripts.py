@@ -1,0 +1,15 @@
+"""Runs the tests that are written in shell, because they show what a user types."""
+
+from pathlib import Path
+
+HERE = Path(__file__).parent
+
+
+def test_curl_walkthrough(sandbox):
+    command = [HERE / "curl_walkthrough.sh", sandbox.binary, str(sandbox.first_port)]
+    print(sandbox.check("curl-walkthrough", command, timeout=280))
+
+
+def test_cluster_guide(sandbox):
+    command = [HERE / "cluster_guide.sh", sandbox.binary, str(sandbox.first_port)]
+    print(sandbox.check("cluster-guide", command, timeout=180))
