@@ -1,32 +1,24 @@
-#!/usr/bin/env python3
-"""Lets Schemathesis make up requests from both documents, sends them to a real node and holds every
-answer against the document, with all of its checks.
+"""Sends requests that Schemathesis generates from both OpenAPI documents, and applies all of its checks.
 
-    tests/schemathesis.py path/to/tertulia [--examples 40] [--seed 1] [--seconds 600]
-
-A run makes up so many examples for each operation, the same ones on every machine. With `--seconds`
-it goes on making up others until that time is over, for each document: to look for what is unknown.
-Needs the package `schemathesis` (PyPI). Only the event streams are left out: they end when their
-listener does. While it runs, somebody else sends to every queue and topic, so that receivers find
-something. Port: PROBLEMS_PORT, or 17450.
+A run generates the same requests on every machine. `--fuzz-examples` and `--fuzz-seed` change them, and
+`--fuzz-seconds` keeps generating new ones for that long. Only the event streams are excluded, because they never end.
+A background thread sends to every queue and topic, so that receives return messages.
 """
 
-import argparse
 import base64
 import collections
+import contextlib
 import json
-import os
 import re
-import shutil
-import subprocess
 import sys
-import tempfile
 import threading
-import time
 import urllib.parse
+from concurrent.futures import ThreadPoolExecutor
 
-import problems
-from problems import PHRASE, PORT, Client, Node, Operation, basic
+import pytest
+
+from contract import operations
+from harness import NETWORK_ERRORS, PASSWORD, Client, basic_auth
 
 ADMIN = "zoe"
 STREAMS = ["stream_messages", "stream_subscription_messages", "stream_events"]
@@ -80,47 +72,56 @@ BEYOND_SCHEMAS = {
 }
 
 
-def work_beside(node, stop):
-    """Makes what the examples name, and sends to queues and topics, again and again."""
-    problems.RUN_SECONDS_MAX = float("inf")
-    client = Client()
-    client.use(node)
-    auth = basic(ADMIN, PHRASE.format(ADMIN))
-    auth["content-type"] = "application/json"
+def produce(node, stop):
+    """Keeps creating the objects that the examples name, and sending to queues and topics."""
+    client = Client(node.port, node.ca_file, basic_auth(ADMIN, PASSWORD), keep_alive=True)
     message = {"body": "hello", "routing_key": "sports.football", "attributes": {"kind": "greeting"}}
-    body = json.dumps({"messages": [message]}).encode()
     while not stop.wait(0.3):
-        for name in ("queues/orders", "topics/news", "topics/news/subscriptions/sports"):
-            client.send("PUT", f"/v1/{name}", b"{}", auth)
-        for kind, known in (("queues", "orders"), ("topics", "news")):
-            page = client.send("GET", f"/v1/{kind}?limit=10", headers=auth).json or {}
-            for name in [known, *(item["name"] for item in page.get("items", []))]:
-                client.send("POST", f"/v1/{kind}/{name}/messages", body, auth)
+        # The generated requests delete and reconfigure these objects, so any of these requests may fail.
+        with contextlib.suppress(*NETWORK_ERRORS):
+            for name in ("queues/orders", "topics/news", "topics/news/subscriptions/sports"):
+                client.request("PUT", f"/v1/{name}", {})
+            for kind, known in (("queues", "orders"), ("topics", "news")):
+                page = client.request("GET", f"/v1/{kind}?limit=10").json or {}
+                for name in [known, *(item["name"] for item in page.get("items", []))]:
+                    client.request("POST", f"/v1/{kind}/{name}/messages", {"messages": [message]})
 
 
-def run(node, document, options, folder):
-    """Runs the program; what it did, as it wrote it down."""
-    report = os.path.join(folder, "report")
+@pytest.fixture(scope="module")
+def node(open_sandbox):
+    with open_sandbox() as sandbox, ThreadPoolExecutor(1) as pool:
+        password_file = sandbox.directory / "password"
+        password_file.write_text(PASSWORD + "\n")
+        node = sandbox.node(AUTH__REGISTRATION="open", AUTH__ADMIN_USERNAME=ADMIN,
+                            AUTH__ADMIN_PASSWORD_FILE=password_file).start()
+        stop = threading.Event()
+        producer = pool.submit(produce, node, stop)
+        try:
+            yield node
+        finally:
+            stop.set()
+        producer.result()
+
+
+def run_schemathesis(sandbox, node, document, options):
+    """Runs Schemathesis and returns the events of its report. Its exit code ignores the exceptions listed here."""
+    report = sandbox.directory / "report"
     command = [
-        sys.executable, "-m", "schemathesis.cli", "run", f"https://localhost:{PORT}/{document}",
-        "--tls-verify", node.ca, "--auth", f"{ADMIN}:{PHRASE.format(ADMIN)}",
-        "--continue-on-failure", "--seed", str(options.seed),
-        "--max-examples", str(options.examples), "--request-timeout", "45",
+        sys.executable, "-m", "schemathesis.cli", "run", f"{node.url}/{document}",
+        "--tls-verify", node.ca_file, "--auth", f"{ADMIN}:{PASSWORD}",
+        "--continue-on-failure", "--seed", str(options.fuzz_seed),
+        "--max-examples", str(options.fuzz_examples), "--request-timeout", "45",
         "--report", "ndjson", "--report-ndjson-path", report,
     ]
-    if options.seconds:
-        command += ["--max-time", str(options.seconds)]
+    if options.fuzz_seconds:
+        command += ["--max-time", str(options.fuzz_seconds)]
     for stream in STREAMS:
         command += ["--exclude-operation-id", stream]
-    with open(os.path.join(folder, "log"), "w+", encoding="utf-8") as log:
-        subprocess.run(command, cwd=folder, stdout=log, stderr=subprocess.STDOUT, check=False)
-        log.seek(0)
-        if not os.path.exists(report):
-            raise SystemExit(f"schemathesis: no report\n{log.read()}")
-    with open(report, encoding="utf-8") as lines:
+    sandbox.run("schemathesis", command, timeout=None)
+    assert report.exists(), "Schemathesis wrote no report"
+    with report.open(encoding="utf-8") as lines:
         events = [json.loads(line) for line in lines]
-    if not any("EngineFinished" in event for event in events):
-        raise SystemExit("schemathesis: it did not come to its end")
+    assert any("EngineFinished" in event for event in events), "Schemathesis did not finish"
     return events
 
 
@@ -145,16 +146,11 @@ def excuse(check, request, status, answer):
     return None
 
 
-class Judge:
+class Findings:
     """What the events tell: which operations were called, how they answered, what is wrong."""
 
     def __init__(self, document):
-        self.operations = [
-            Operation(document, method, path, row)
-            for path, rows in document["paths"].items()
-            for method, row in rows.items()
-            if row["operationId"] not in STREAMS
-        ]
+        self.operations = [it for it in operations(document) if it.id not in STREAMS]
         self.called, self.succeeded = set(), set()
         self.phases, self.checks = collections.Counter(), 0
         self.excused, self.found = collections.Counter(), {}
@@ -201,69 +197,22 @@ def is_cut_off(error):
     return is_closed and error["phase"] == "coverage" and error["label"].endswith("/settlements")
 
 
-def walk(node, path, options, folder):
-    """One document; whether all is well."""
-    client = Client()
-    client.use(node)
-    judge, began = Judge(client.send("GET", f"/{path}").json), time.monotonic()
-    for event in run(node, path, options, folder):
+@pytest.mark.parametrize("document", ["openapi.json", "mom/openapi.json"])
+def test_responses_match_the_document(sandbox, node, document, pytestconfig):
+    findings = Findings(node.client().expect(200, "GET", f"/{document}"))
+    for event in run_schemathesis(sandbox, node, document, pytestconfig.option):
         if "ScenarioFinished" in event:
             scenario = event["ScenarioFinished"]
-            judge.scenario(scenario["phase"], scenario["recorder"])
+            findings.scenario(scenario["phase"], scenario["recorder"])
         if is_cut_off(event.get("NonFatalError")):
-            judge.excused["a large body without credentials is not waited for"] += 1
+            findings.excused["a large body without credentials is not waited for"] += 1
         elif "NonFatalError" in event or "FatalError" in event:
-            judge.found[json.dumps(event)[:200]] = json.dumps(event)[:2000]
-    for index, (what, text) in enumerate(judge.found.items(), 1):
-        print(f"{index:4}. {what}\n      {text}")
-    missed = sorted(o.id for o in judge.operations if o.id not in judge.called)
-    for name in missed:
-        print(f"   not called: {name}")
-    print("   no success:", *sorted(judge.called - judge.succeeded))
-    for reason, count in judge.excused.most_common():
-        print(f"{count:6} refused: {reason}")
-    print(f"schemathesis {path}: {len(judge.called)} of {len(judge.operations)} operations, "
-          f"{len(judge.succeeded)} with success, {judge.checks} checks of "
-          f"{judge.phases.total()} requests ({dict(judge.phases)}), "
-          f"{len(judge.found)} failures, "
-          f"{time.monotonic() - began:.0f} s")
-    return not judge.found and not missed
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("binary")
-    parser.add_argument("--examples", type=int, default=40)
-    parser.add_argument("--seconds", type=int)
-    parser.add_argument("--seed", type=int, default=1)
-    options = parser.parse_args()
-    work = tempfile.mkdtemp()
-    secret = os.path.join(work, "password")
-    with open(secret, "w", encoding="utf-8") as file:
-        file.write(PHRASE.format(ADMIN) + "\n")
-    settings = {"AUTH__REGISTRATION": "open", "AUTH__ADMIN_USERNAME": ADMIN,
-                "AUTH__ADMIN_PASSWORD_FILE": secret}
-    node = Node(os.path.realpath(options.binary), os.path.join(work, "node"), settings)
-    stop, fine = threading.Event(), []
-    sender = threading.Thread(target=work_beside, args=(node, stop))
-    try:
-        sender.start()
-        for path in ("openapi.json", "mom/openapi.json"):
-            folder = os.path.join(work, path.replace("/", "-"))
-            os.mkdir(folder)
-            fine.append(walk(node, path, options, folder))
-        stop.set()
-        sender.join()
-        with open(os.path.join(node.folder, "out"), encoding="utf-8", errors="replace") as out:
-            panics = [line for line in out if "panicked" in line]
-        print("".join(panics[:3]), end="")
-        fine.append(not panics)
-    finally:
-        stop.set()
-        node.kill()
-        shutil.rmtree(work, ignore_errors=True)
-    sys.exit(0 if all(fine) else 1)
-
-
-if __name__ == "__main__":
-    main()
+            findings.found[json.dumps(event)[:200]] = json.dumps(event)[:2000]
+    print(f"{len(findings.called)} of {len(findings.operations)} operations, {len(findings.succeeded)} with success, "
+          f"{findings.checks} checks of {findings.phases.total()} requests ({dict(findings.phases)})")
+    print("no success:", *sorted(findings.called - findings.succeeded))
+    for reason, count in findings.excused.most_common():
+        print(f"{count:6} excused: {reason}")
+    assert not findings.found, "\n".join(f"{what}\n      {text}" for what, text in findings.found.items())
+    assert findings.called == {it.id for it in findings.operations}
+    assert node.sandbox.panics() == []

@@ -1,20 +1,24 @@
-#!/usr/bin/env python3
 """Follows the READMEs and the guides in docs/ as a reader does, and compares what each block prints.
 
-    tests/guides.py BINARY [FILE ...]    all of them, or these; exit code 1 if one differs
+The blocks tagged `sh` of a file run in order in one plain bash, without `-e` and `pipefail`, in a directory that has
+only docs/ and openapi/. A block tagged `text` or `json` right after one is all that it prints, errors included; `…`
+stands for any part of a line. Without such a block it must print nothing. To show commands without running them, tag
+their block `console`.
 
-The blocks tagged `sh` of a file run in order in one plain bash, without `-e` and `pipefail`, in a folder that has only
-docs/ and openapi/. A block tagged `text` or `json` right after one is all that it prints, errors included; `…` stands
-for any part of a line. Without such a block it must print nothing. Each link must lead somewhere.
-
-`cargo build --release` provides the binary given. The ports from 7420 on are moved to README_PORT.
+`cargo` is a stub: `cargo build --release` does nothing, because the binary under test is already in its place, and any
+other use fails the test. The ports from 7420 up are moved to the test's own.
 """
 
-import contextlib, os, re, shutil, signal, subprocess, sys, tempfile
-from pathlib import Path
+import os
+import re
+import shutil
 
-ROOT = Path(__file__).resolve().parent.parent
-PORT = int(os.environ.get("README_PORT", 17430))
+import pytest
+
+from harness import ROOT
+
+PAGES = [str(path.relative_to(ROOT)) for pattern in ("*.md", "docs/*.md") for path in sorted(ROOT.glob(pattern))]
+GUIDES = [name for name in PAGES if name.startswith("README") or ". docs/guide.sh" in (ROOT / name).read_text()]
 BLOCK = re.compile(r"^```sh\n(.*?)^```\n(?:\n```(?:text|json)\n(.*?)^```\n)?", re.S | re.M)
 BETWEEN = "--- the next block ---"
 SECONDS_MAX = 300
@@ -27,8 +31,8 @@ exec {binary} "$@"
 """
 
 
-def moved(text):
-    return re.sub(r"\b74[234][01]\b", lambda port: str(int(port[0]) - 7420 + PORT), text)
+def moved(text, first_port):
+    return re.sub(r"\b74[234][01]\b", lambda port: str(int(port[0]) - 7420 + first_port), text)
 
 
 def program(path, text):
@@ -37,37 +41,33 @@ def program(path, text):
     path.chmod(0o755)
 
 
-def printed(binary, commands):
-    """What each of the blocks prints."""
-    with tempfile.TemporaryDirectory() as folder:
-        work = Path(folder)
-        shutil.copytree(ROOT / "openapi", work / "openapi", ignore=shutil.ignore_patterns("clients"))
-        (work / "docs").mkdir()
-        (work / "docs/guide.sh").write_text(moved((ROOT / "docs/guide.sh").read_text()))
-        program(work / "target/release/tertulia", PROGRAM.format(binary=binary, port=PORT))
-        program(work / "bin/cargo", '#!/bin/sh\n[ "$1 $2" = "build --release" ] || echo "no such cargo: $*"\n')
-        (work / "script").write_text(f"echo {BETWEEN}\n".join(commands))
-        env = {name: value for name, value in os.environ.items() if not name.startswith("TERTULIA_")}
-        env |= {"PATH": f"{work}/bin:{env['PATH']}", "XDG_CONFIG_HOME": f"{work}/config", "TMPDIR": folder}
-        with open(work / "output", "w") as output:
-            shell = subprocess.Popen(["bash", "script"], cwd=work, env=env, stdin=subprocess.DEVNULL, stdout=output,
-                                     stderr=output, start_new_session=True)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            shell.wait(SECONDS_MAX)
-        left = subprocess.run(["pkill", f"-{signal.SIGKILL.value}", "--session", str(shell.pid)]).returncode == 0
-        return ((work / "output").read_text() + left * "(something still ran at the end)\n").split(BETWEEN + "\n")
+def run_blocks(sandbox, commands):
+    """Runs the blocks in one shell, and returns the output of each."""
+    work = sandbox.directory / "checkout"
+    shutil.copytree(ROOT / "openapi", work / "openapi", ignore=shutil.ignore_patterns("clients"))
+    (work / "docs").mkdir()
+    (work / "docs/guide.sh").write_text(moved((ROOT / "docs/guide.sh").read_text(), sandbox.first_port))
+    program(work / "target/release/tertulia", PROGRAM.format(binary=sandbox.binary, port=sandbox.first_port))
+    program(work / "bin/cargo", '#!/bin/sh\n[ "$1 $2" = "build --release" ] || echo "no such cargo: $*"\n')
+    (work / "script").write_text(f"echo {BETWEEN}\n".join(commands))
+    env = {"PATH": f"{work}/bin:{os.environ['PATH']}", "XDG_CONFIG_HOME": f"{work}/config"}
+    _, left_running = sandbox.run("guide", ["bash", "script"], SECONDS_MAX, env=env, cwd=work)
+    assert left_running == 0, "the guide leaves processes running"
+    return sandbox.log("guide").split(BETWEEN + "\n")
 
 
-def differences(binary, name):
-    text = moved((ROOT / name).read_text())
+@pytest.mark.timeout(SECONDS_MAX + 30)
+@pytest.mark.parametrize("name", GUIDES)
+def test_guide_prints_what_it_shows(sandbox, name):
+    text = moved((ROOT / name).read_text(), sandbox.first_port)
     blocks = list(BLOCK.finditer(text))
-    outputs = printed(binary, [block[1] for block in blocks])
+    assert blocks, f"{name} has no block tagged sh"
+    outputs = run_blocks(sandbox, [block[1] for block in blocks])
+    print(f"{len(blocks)} blocks")
     for block, output in zip(blocks, outputs + ["(not reached)"] * len(blocks)):
-        shown = block[2] or ""
-        if not re.fullmatch(".*".join(map(re.escape, shown.split("…"))), output):
-            line = text.count("\n", 0, block.start()) + 1
-            yield f"{name}:{line}: the block should print\n{shown}but printed\n{output[:2000]}"
-    print(f"guides: {len(blocks)} blocks of {name}", flush=True)
+        expected, line = block[2] or "", text.count("\n", 0, block.start()) + 1
+        assert re.fullmatch(".*".join(map(re.escape, expected.split("…"))), output), (
+            f"{name}:{line}: the block should print\n{expected}but printed\n{output[:2000]}")
 
 
 def dead_links(name):
@@ -78,20 +78,14 @@ def dead_links(name):
             yield f"{name}: the link to {target}#{heading} leads nowhere"
 
 
+def test_links_have_targets():
+    assert [link for name in PAGES for link in dead_links(name)] == []
+
+
 def outline(name):
     """What a translation has in common with its original: headings, rows, blocks and links, in order."""
     return re.findall(r"(?m)^#+ |^\| |^```\w+|\]\(docs/[^)]*\)", (ROOT / name).read_text())
 
 
-def main(binary, *names):
-    texts = [str(path.relative_to(ROOT)) for pattern in ("*.md", "docs/*.md") for path in sorted(ROOT.glob(pattern))]
-    names = names or [name for name in texts if name.startswith("README") or ". docs/guide.sh" in (ROOT / name).read_text()]
-    found = [link for name in texts for link in dead_links(name)]
-    found += ["README.es.md is not level with README.md"] * (outline("README.md") != outline("README.es.md"))
-    found += [difference for name in names for difference in differences(os.path.realpath(binary), name)]
-    print(*found, f"guides: {len(names)} followed, {len(found)} differences", sep="\n")
-    return int(bool(found) or not names)
-
-
-if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+def test_spanish_readme_has_the_same_outline():
+    assert outline("README.es.md") == outline("README.md")

@@ -1,31 +1,20 @@
-#!/usr/bin/env python3
 """Runs the queries of docker/dashboard.json and the rules of docker/alerts.yml against three nodes.
 
-    tests/dashboard.py path/to/tertulia
-
-Needs `prometheus` and `promtool`. Prometheus runs with docker/prometheus.yml, first without an API
-key and then with one. Ports: DASHBOARD_PORT, or 18700, and those up to 30 above.
+Needs `prometheus` and `promtool`. Prometheus runs with docker/prometheus.yml, first without an API key and then with one.
 """
 
 import contextlib
+import functools
 import json
-import os
-import pathlib
 import re
-import signal
-import subprocess
-import sys
-import time
 import urllib.parse
 import urllib.request
 
-import catalog
+import pytest
 
-catalog.PORT = int(os.environ.get("DASHBOARD_PORT", "18700"))
-PROMETHEUS = f"127.0.0.1:{catalog.PORT + 30}"
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+from harness import ROOT, wait_for_value
+
 DOCKER = ROOT / "docker"
-WAIT_SECONDS = catalog.WAIT_SECONDS = 30
 # What each queue is to hold. All sums differ, so that no number can stand in for another.
 QUEUES = {
     "orders": {"ready": 11, "leased": 5, "delayed": 3, "dead": 2},
@@ -37,62 +26,57 @@ QUEUES = {
 EITHER_WAY = {"TertuliaDiskLow", "TertuliaNewDeadLetters"}
 
 
-def expect(what, look, wanted):
-    """Waits until `look` gives what is wanted."""
-    end = time.monotonic() + WAIT_SECONDS
-    while (found := look()) != wanted:
-        if time.monotonic() > end:
-            raise SystemExit(f"dashboard: {what}: {found}, not {wanted}")
-        time.sleep(0.3)
+wait_for = functools.partial(wait_for_value, timeout=30, interval=0.3)
 
 
-def tell(count, what):
-    print(f"{count:3} {what}", flush=True)
-    if not count:
-        raise SystemExit(f"dashboard: no {what}")
+class Prometheus:
+    """A Prometheus that scrapes the nodes every second, with the API key in `key_file`."""
+
+    def __init__(self, sandbox, nodes):
+        directory = sandbox.directory
+        self.address, self.key_file = f"127.0.0.1:{sandbox.allocate_ports()}", directory / "api-key"
+        config = (DOCKER / "prometheus.yml").read_text().replace(": 5s", ": 1s")
+        config = config.replace("alerts.yml", json.dumps(str(DOCKER / "alerts.yml")))
+        config = config.replace("/trust/", f"{nodes[0].data_dir}/").replace("/prometheus/", f"{directory}/")
+        for number, node in enumerate(nodes, 1):
+            config = config.replace(f"node-{number}:7420", f"localhost:{node.port}")
+        (directory / "prometheus.yml").write_text(config)
+        self.key_file.write_text("\n")
+        sandbox.spawn("prometheus", [
+            "prometheus", f"--config.file={directory}/prometheus.yml", "--log.level=error",
+            f"--storage.tsdb.path={directory}/series", f"--web.listen-address={self.address}"])
+
+    def get(self, path, **query):
+        url = f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(query)}"
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as it:
+            return json.load(it)["data"]
+
+    def values(self, query, label=""):
+        """The current results of a query, by one of their labels."""
+        found = self.get("query", query=query.replace("$__rate_interval", "1m"))["result"]
+        return {it["metric"].get(label, ""): float(it["value"][1]) for it in found if it["value"][1] != "NaN"}
+
+    def nodes_up(self):
+        with contextlib.suppress(OSError):
+            return self.values("sum(up)").get("")
+
+    def rules(self):
+        return [rule for group in self.get("rules")["groups"] for rule in group["rules"]]
+
+    def alerts(self):
+        """The alerts that are pending or firing."""
+        return {it["name"] for it in self.rules() if it["state"] != "inactive"} - EITHER_WAY
 
 
-def ask(path, **query):
-    url = f"http://{PROMETHEUS}/api/v1/{path}?{urllib.parse.urlencode(query)}"
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as it:
-        return json.load(it)["data"]
+@pytest.fixture
+def prometheus(sandbox, cluster):
+    prometheus = Prometheus(sandbox, cluster.nodes)
+    wait_for("nodes that Prometheus reaches", prometheus.nodes_up, len(cluster.nodes))
+    return prometheus
 
 
-def values(query, label=""):
-    """The numbers that a query gives now, by one of their labels."""
-    found = ask("query", query=query.replace("$__rate_interval", "1m"))["result"]
-    return {it["metric"].get(label, ""): float(it["value"][1])
-            for it in found if it["value"][1] != "NaN"}
-
-
-def nodes_up():
-    with contextlib.suppress(OSError):
-        return values("sum(up)").get("")
-
-
-@contextlib.contextmanager
-def prometheus(cluster):
-    folder = pathlib.Path(cluster.folder)
-    config = (DOCKER / "prometheus.yml").read_text().replace(": 5s", ": 1s")
-    config = config.replace("alerts.yml", json.dumps(str(DOCKER / "alerts.yml")))
-    config = config.replace("/trust/", f"{folder}/node-1/").replace("/prometheus/", f"{folder}/")
-    for at, node in enumerate(cluster.nodes):
-        config = config.replace(f"node-{at + 1}:7420", f"localhost:{node.port}")
-    (folder / "prometheus.yml").write_text(config)
-    (folder / "api-key").write_text("\n")
-    process = subprocess.Popen([
-        "prometheus", f"--config.file={folder}/prometheus.yml", "--log.level=error",
-        f"--storage.tsdb.path={folder}/series", f"--web.listen-address={PROMETHEUS}"])
-    try:
-        expect("nodes that Prometheus reaches", nodes_up, catalog.NODES)
-        yield folder / "api-key"
-    finally:
-        process.kill()
-        process.wait()
-
-
-def post(client, path, body, wanted):
-    return json.loads(client.call("POST", f"/v1/{path}", body, wanted)[1] or "{}")
+def post(client, path, body, status):
+    return client.expect(status, "POST", f"/v1/{path}", body)
 
 
 def fill(client, path, ready=0, leased=0, delayed=0, dead=0, done=0):
@@ -106,10 +90,10 @@ def fill(client, path, ready=0, leased=0, delayed=0, dead=0, done=0):
         if n < dead:
             post(client, f"{lease}/releases", {"outcome": "poison"}, 204)
         elif n < dead + done:
-            client.call("DELETE", f"/v1/{lease}", None, 204)
+            client.expect(204, "DELETE", f"/v1/{lease}")
 
 
-def check_counts(panels, by_queue):
+def check_counts(prometheus, panels, by_queue):
     """The panels show what the queues hold: each message once."""
     totals = {state: sum(it[state] for it in QUEUES.values()) for state in QUEUES["orders"]}
     shown = [(state.title(), "", {"": count}) for state, count in totals.items()]
@@ -119,69 +103,51 @@ def check_counts(panels, by_queue):
             held = {name: sum(it[state] for state in states) for name, it in QUEUES.items()}
             shown.append((f"{title} by queue", "queue", held | {"news/all": 0}))
     for title, label, wanted in shown:
-        expect(title, lambda: values(panels[title][0], label), wanted)
-    return sum(len(wanted) for _, _, wanted in shown)
+        wait_for(title, lambda: prometheus.values(panels[title][0], label), wanted)
 
 
-def rules():
-    return [rule for group in ask("rules")["groups"] for rule in group["rules"]]
+def test_alert_rules_are_valid(sandbox):
+    sandbox.check("promtool", ["promtool", "check", "rules", "alerts.yml"], timeout=60, cwd=DOCKER)
 
 
-def alerts():
-    """The alerts that are pending or firing."""
-    return {it["name"] for it in rules() if it["state"] != "inactive"} - EITHER_WAY
-
-
-def check(cluster, key_file):
+def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
+    values, rules, alerts = prometheus.values, prometheus.rules, prometheus.alerts
+    clients = [node.client("alice", timeout=60, retry_interval=1) for node in cluster.nodes]
     panels = json.loads((DOCKER / "dashboard.json").read_text())["panels"]
     panels = {it["title"]: [target["expr"] for target in it["targets"]] for it in panels}
     queries = [query for some in panels.values() for query in some]
-    root, news = cluster.root(), "topics/news/subscriptions/all"
+    root, news = clients[0], "topics/news/subscriptions/all"
     for path in ["topics/news", news, *(f"queues/{name}" for name in QUEUES)]:
-        root.call("PUT", f"/v1/{path}", {}, 201)
+        root.expect(201, "PUT", f"/v1/{path}", {})
     fill(root, news, done=1)
     for at, (name, counts) in enumerate(QUEUES.items()):
-        fill(cluster.root(at), f"queues/{name}", **counts, done=2)
+        fill(clients[at], f"queues/{name}", **counts, done=2)
 
-    tell(check_counts(panels, False), "true counts without an API key")
-    expect("queues named without a key", lambda: values("tertulia_queue_messages", "queue"), {})
-    key_file.write_text(post(root, "api-keys", {"name": "prometheus"}, 201)["secret"] + "\n")
-    tell(check_counts(panels, True), "true counts with one")
+    check_counts(prometheus, panels, by_queue=False)
+    wait_for("queues named without a key", lambda: values("tertulia_queue_messages", "queue"), {})
+    prometheus.key_file.write_text(post(root, "api-keys", {"name": "prometheus"}, 201)["secret"] + "\n")
+    check_counts(prometheus, panels, by_queue=True)
 
     # A rate needs requests between two scrapes.
     fill(root, news, done=1)
-    expect("queries without series", lambda: [it for it in queries if not values(it)], [])
-    tell(len(queries), f"queries of {len(panels)} panels give series")
+    wait_for("queries without series", lambda: [it for it in queries if not values(it)], [])
+    assert queries
 
-    expect("rules that fail", lambda: [it["name"] for it in rules() if it["health"] != "ok"], [])
-    tell(len(rules()), "rules are evaluated")
+    wait_for("rules that fail", lambda: [it["name"] for it in rules() if it["health"] != "ok"], [])
+    assert rules()
     names = set(re.findall(r"tertulia_\w+", " ".join(queries + [it["query"] for it in rules()])))
-    expect("unknown metrics", lambda: names - set(ask("label/__name__/values")), set())
-    tell(len(names), "metrics that they name exist")
+    wait_for("unknown metrics", lambda: names - set(prometheus.get("label/__name__/values")), set())
+    assert names
 
     # An alert may be pending for a moment: its rule has a `for` to that end.
     fired = 'count_over_time(ALERTS{alertstate="firing"}[1h])'
     raised = values(fired, "alertname").keys() - EITHER_WAY
-    expect("alerts of a healthy cluster", lambda: raised | alerts(), set())
-    expect("nodes down", lambda: values(panels["Nodes down"][0]), {"": 0})
+    wait_for("alerts of a healthy cluster", lambda: raised | alerts(), set())
+    wait_for("nodes down", lambda: values(panels["Nodes down"][0]), {"": 0})
     # The node that dispatches the most, so that the others have to take over.
     held = values("sum by (instance) (tertulia_messages)", "instance")
     max(cluster.nodes, key=lambda node: held[f"localhost:{node.port}"]).kill()
-    expect("alerts after a kill", alerts, {"TertuliaNodeDown", "TertuliaUnderReplicated"})
-    tell(len(alerts()), "alerts after a node is killed, and none before")
+    wait_for("alerts after a kill", alerts, {"TertuliaNodeDown", "TertuliaUnderReplicated"})
     for title, wanted in (("Nodes down", 1), ("Under-replicated", len(QUEUES) + 1)):
-        expect(title, lambda: values(panels[title][0]), {"": wanted})
-    tell(check_counts(panels, True), "true counts without that node")
-
-
-def main():
-    if len(sys.argv) != 2:
-        raise SystemExit(__doc__)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    subprocess.run(["promtool", "check", "rules", "alerts.yml"], cwd=DOCKER, check=True)
-    with catalog.Cluster(os.path.realpath(sys.argv[1])) as cluster, prometheus(cluster) as key_file:
-        check(cluster, key_file)
-
-
-if __name__ == "__main__":
-    main()
+        wait_for(title, lambda: values(panels[title][0]), {"": wanted})
+    check_counts(prometheus, panels, by_queue=True)

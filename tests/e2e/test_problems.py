@@ -1,30 +1,23 @@
-#!/usr/bin/env python3
-"""Provokes every problem code that the served document names, over HTTPS, against the real binary.
+"""Provokes every problem code in the OpenAPI document that a node serves, and checks each response against it.
 
-    tests/problems.py path/to/tertulia
-
-Most by one node, the rest by three (`tertulia dev`).
-
-The codes come from the served document: what each operation may answer is read from it, and every
-answer is held against it. A code that is neither provoked nor in EXEMPT is an error, and so is one
-that is both. Ports: PROBLEMS_PORT, or 17450, and those up to 21 above.
+This is one ordered scenario: most codes come from a single node, the rest from three (`tertulia dev`). A code that is
+neither provoked nor in EXEMPT is a failure, and so is one that is both. `-rP` shows the pairs of operation and code
+that were not provoked.
 """
 
-import base64
-import http.client
+import contextlib
+import functools
+import itertools
 import json
 import os
 import re
 import select
 import shutil
 import signal
-import socket
-import ssl
-import subprocess
-import sys
-import tempfile
 import time
-import traceback
+
+from contract import operations, resolve, schema_errors
+from harness import Response, basic_auth, wait_until
 
 # What cannot be brought about within this run.
 EXEMPT = {
@@ -37,268 +30,35 @@ OUTSIDE = {"not-found": 404, "method-not-allowed": 405}
 # What a head is refused with, before anybody knows which operation it wants.
 HEADS = {"too-large": 431, "malformed": 400}
 
-PORT = int(os.environ.get("PROBLEMS_PORT", "17450"))
 TIMEOUT = 15
-RUN_SECONDS_MAX = 240
 METHODS = ["GET", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"]
 PHRASE = "a phrase as long as {} likes"
 OPAQUE = re.compile(r"[A-Za-z0-9_-]+")
 
-differences = []
-began = time.monotonic()
-
-
-def differs(text):
-    if text not in differences:
-        differences.append(text)
-
-
-def over_time():
-    if time.monotonic() - began > RUN_SECONDS_MAX:
-        raise SystemExit(f"problems: not done within {RUN_SECONDS_MAX} s")
-
-
-class Node:
-    """A node in a folder of its own."""
-
-    # What `/readyz` says once it has come as far as it is to.
-    STATUS = 200
-
-    def __init__(self, binary, folder, settings):
-        data = os.path.join(folder, "data")
-        names = {"DATA_DIR": data, "HTTP__LISTEN": f"127.0.0.1:{PORT}", **settings}
-        self.begin([binary, "serve"], folder, names, data)
-
-    def begin(self, command, folder, names, data):
-        """Starts a process, and waits for it; its certificate's authority is in the folder `data`."""
-        self.folder, self.ca = folder, os.path.join(data, "ca.pem")
-        os.makedirs(folder, exist_ok=True)
-        clean = {k: v for k, v in os.environ.items() if not k.startswith("TERTULIA_")}
-        environment = {**clean, **{f"TERTULIA_{k}": str(v) for k, v in names.items()}}
-        with open(os.path.join(folder, "out"), "ab") as out:
-            self.process = subprocess.Popen(
-                command, env=environment, stdout=out, stderr=subprocess.STDOUT
-            )
-        try:
-            self.wait()
-        except BaseException:
-            self.kill()
-            raise
-
-    def wait(self):
-        for _ in range(800):
-            if self.process.poll() is not None:
-                raise SystemExit(f"problems: the node ended while starting\n{self.tail()}")
-            try:
-                socket.create_connection(("127.0.0.1", PORT), 1).close()
-                self.context = ssl.create_default_context(cafile=self.ca)
-                connection = self.connect()
-                connection.request("GET", "/readyz")
-                if connection.getresponse().status == self.STATUS:
-                    return
-            except OSError:
-                pass
-            time.sleep(0.02)
-        raise SystemExit(f"problems: the node is not ready after 16 s\n{self.tail()}")
-
-    def tail(self):
-        with open(os.path.join(self.folder, "out"), encoding="utf-8", errors="replace") as out:
-            return "".join(out.readlines()[-15:])
-
-    def tls(self):
-        plain = socket.create_connection(("127.0.0.1", PORT), TIMEOUT)
-        return self.context.wrap_socket(plain, server_hostname="localhost")
-
-    def connect(self):
-        return http.client.HTTPSConnection(
-            "localhost", PORT, timeout=TIMEOUT, context=self.context
-        )
-
-    def kill(self):
-        if self.process.poll() is None:
-            self.process.kill()
-            self.process.wait(TIMEOUT)
-
-
-class Trio(Node):
-    """Three nodes; requests go to the first, or to the one that is told."""
-
-    def __init__(self, binary, folder):
-        self.at, nodes = 0, os.path.join(folder, "nodes")
-        self.begin([binary, "dev", "--port", str(PORT), "--dir", nodes], folder, {}, nodes)
-
-    def wait(self):
-        ready = set()
-        for _ in range(1_500):
-            if self.process.poll() is not None:
-                raise SystemExit(f"problems: `dev` ended while starting\n{self.tail()}")
-            try:
-                self.context = ssl.create_default_context(cafile=self.ca)
-                for self.at in {0, 1, 2} - ready:
-                    connection = self.connect()
-                    connection.request("GET", "/readyz")
-                    if connection.getresponse().status == 200:
-                        ready.add(self.at)
-            except OSError:
-                pass
-            if len(ready) == 3:
-                self.at = 0
-                return
-            time.sleep(0.02)
-        raise SystemExit(f"problems: three nodes are not ready after 30 s\n{self.tail()}")
-
-    def connect(self):
-        port = PORT + 10 * self.at
-        return http.client.HTTPSConnection("localhost", port, timeout=TIMEOUT, context=self.context)
-
-    def signal(self, at, number):
-        with open(os.path.join(self.folder, "nodes", f"node-{at + 1}", "pid"), encoding="utf-8") as pid:
-            os.kill(int(pid.read()), number)
-
-    def kill(self):
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
-            try:
-                self.process.wait(TIMEOUT)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.wait(TIMEOUT)
-
-
-class Lonely(Node):
-    """One of several nodes, started without the others."""
-
-    STATUS = 503
-
-    def __init__(self, binary, trio):
-        data = os.path.join(trio.folder, "nodes", "node-1")
-        self.begin([binary, "serve"], os.path.join(trio.folder, "lonely"), {"DATA_DIR": data}, data)
-
-
-class Answer:
-    """An answer, or the lack of one (status 0)."""
-
-    def __init__(self, what, status=0, headers=None, body=b""):
-        self.what, self.status, self.body = what, status, body
-        self.headers = {k.lower(): v for k, v in (headers or [])}
-        self.json = None
-        if "json" in self.headers.get("content-type", ""):
-            try:
-                self.json = json.loads(body) if body else None
-            except ValueError:
-                differs(f"{what}: the body is not JSON: {body[:200]!r}")
-
-    @property
-    def code(self):
-        return self.json.get("code") if isinstance(self.json, dict) else None
-
-    def __str__(self):
-        if self.status == 0:
-            return f"{self.what} -> no answer: {self.body.decode()}"
-        return f"{self.what} -> {self.status} {self.body[:400].decode(errors='replace')}"
-
-
-class Operation:
-    """A row of the document."""
-
-    def __init__(self, document, method, path, row):
-        self.id, self.method, self.path = row["operationId"], method.upper(), path
-        self.secured = bool(row.get("security"))
-        self.parameters = [resolve(document, p) for p in row.get("parameters", [])]
-        content = row.get("requestBody", {}).get("content", {}).get("application/json")
-        self.schema = resolve(document, content["schema"]) if content else None
-        named = [it["value"] for it in (content or {}).get("examples", {}).values()]
-        self.example = named[0] if named else (content or {}).get("example")
-        self.answers = {s: resolve(document, a) for s, a in row["responses"].items()}
-        self.pattern = re.compile(re.sub(r"\{\w+\}", "[^/]+", re.escape(path).replace("\\{", "{")
-                                         .replace("\\}", "}")) + r"\Z")
-
-    def codes(self, status):
-        content = self.answers.get(str(status), {}).get("content", {})
-        return set(content.get("application/problem+json", {}).get("examples", {}))
-
-    def may(self, code):
-        return any(code in self.codes(status) for status in self.answers)
-
-    def has(self, where, name=None):
-        return any(p["in"] == where and name in (None, p["name"]) for p in self.parameters)
-
-
-def resolve(document, value):
-    for _ in range(8):
-        if "$ref" not in value:
-            break
-        found = document
-        for part in value["$ref"].removeprefix("#/").split("/"):
-            found = found[part]
-        value = found
-    return value
-
-
-def unfit(document, schema, value, where="$"):
-    """What of a value does not fit a schema; the empty list when it fits."""
-    schema = resolve(document, schema)
-    for part in schema.get("allOf", []):
-        found = unfit(document, part, value, where)
-        if found:
-            return found
-    if value is None:
-        return [f"{where} is null"]
-    if "enum" in schema and value not in schema["enum"]:
-        return [f"{where} is none of {schema['enum']}"]
-    kinds = {"object": dict, "array": list, "string": str, "boolean": bool, "integer": int,
-             "number": (int, float)}
-    kind = kinds.get(schema.get("type"))
-    if kind and (not isinstance(value, kind) or (kind is int and isinstance(value, bool))):
-        return [f"{where} is no {schema['type']}"]
-    if kind is int and not -(2**53) < value < 2**53:
-        return [f"{where} is too large a number"]
-    if schema.get("format") == "date-time":
-        if not re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", value):
-            return [f"{where} is no time"]
-    found = []
-    if kind is dict:
-        known, rest = schema.get("properties", {}), schema.get("additionalProperties")
-        found += [f"{where}.{n} is missing" for n in schema.get("required", []) if n not in value]
-        for name, item in value.items():
-            if name in known or rest:
-                found += unfit(document, known.get(name, rest), item, f"{where}.{name}")
-            else:
-                found.append(f"{where}.{name} is not in the document")
-    if kind is list:
-        for index, item in enumerate(value):
-            found += unfit(document, schema["items"], item, f"{where}[{index}]")
-    return found
-
 
 def basic(name, phrase):
-    return {"authorization": "Basic " + base64.b64encode(f"{name}:{phrase}".encode()).decode()}
+    return {"authorization": basic_auth(name, phrase)}
 
 
 def bearer(token):
     return {"authorization": f"Bearer {token}"}
 
 
-class Client:
-    """Sends requests and holds every answer against the document."""
+class CheckingClient:
+    """Sends requests over one connection and checks every response against the OpenAPI document."""
 
     def __init__(self):
-        self.document, self.operations = None, []
-        self.provoked, self.requests, self.problems, self.successes = set(), 0, 0, 0
-        self.node = self.connection = None
+        self.http = self.document = self.operations = None
+        self.provoked, self.request_ids = set(), itertools.count()
+
+    def connect(self, node):
+        self.http = node.client(keep_alive=True, timeout=TIMEOUT)
 
     def use(self, node):
-        self.node, self.connection = node, None
-        answer = self.send("GET", "/openapi.json")
-        if answer.status != 200 or not isinstance(answer.json, dict):
-            raise SystemExit(f"problems: no document: {answer}\n{node.tail()}")
-        self.document = answer.json
-        self.operations = [
-            Operation(self.document, method, path, row)
-            for path, rows in self.document["paths"].items()
-            for method, row in rows.items()
-            if isinstance(row, dict) and "operationId" in row
-        ]
+        """Connects to a node and loads its document."""
+        self.connect(node)
+        self.document = self.http.expect(200, "GET", "/openapi.json")
+        self.operations = operations(self.document)
 
     def operation(self, name):
         return next(o for o in self.operations if o.id == name)
@@ -310,165 +70,96 @@ class Client:
         method = "GET" if method == "HEAD" else method
         return next((o for o in exact or rows if o.method == method), None)
 
-    def send(self, method, path, body=None, headers=None, chunked=False):
-        """One request over the kept connection; a connection that broke is opened anew."""
-        over_time()
-        self.requests += 1
-        what = f"{method} {path[:120]}" + (f" {body[:120]!r}" if body else "")
-        try:
-            if self.connection is None:
-                self.connection = self.node.connect()
-            data = iter([body]) if chunked else body
-            self.connection.request(
-                method, path, body=data, headers=headers or {}, encode_chunked=chunked
-            )
-            answer = self.connection.getresponse()
-            found = Answer(what, answer.status, answer.getheaders(), answer.read())
-        except (OSError, http.client.HTTPException) as error:
-            if self.connection is not None:
-                self.connection.close()
-            self.connection = None
-            return Answer(what, body=f"{type(error).__name__}: {error}".encode())
-        return found
-
     def call(self, method, path, value=None, auth=None, headers=None, raw=None, chunked=False):
-        """One request; its answer is checked for all that holds of every answer."""
-        sent = {**(auth or {})}
-        body = raw
-        if value is not None:
-            body, sent["content-type"] = json.dumps(value).encode(), "application/json"
-        own = f"problems-{self.requests}"
-        sent = {k: v for k, v in {"x-request-id": own, **sent, **(headers or {})}.items() if v}
-        answer = self.send(method, path, body, sent, chunked)
-        if answer.status == 0:
-            differs(f"{answer}")
-            return answer
-        expected = answer.headers.get("x-request-id", "")
-        if sent["x-request-id"] == own and expected != own:
-            differs(f"{answer.what}: X-Request-Id is {expected!r}, sent was {own!r}")
-        row = self.row(method, path)
-        if answer.status >= 400:
-            self.problems += 1
-            self.check_problem(answer, row, method)
-        else:
-            self.successes += 1
-            self.check_success(answer, row, method)
-        return answer
+        """Sends a request, and makes the checks that apply to every response."""
+        request_id = f"problems-{next(self.request_ids)}"
+        body, content_type = (raw, None) if value is None else (json.dumps(value).encode(), "application/json")
+        sent = {"x-request-id": request_id, "content-type": content_type, **(auth or {}), **(headers or {})}
+        response = self.http.request(method, path, body, sent, chunked)
+        if sent["x-request-id"] == request_id:
+            assert response.headers.get("x-request-id") == request_id, response
+        check = self.check_problem if response.status >= 400 else self.check_success
+        check(response, self.row(method, path), method)
+        return response
 
-    def check_problem(self, answer, row, method):
-        def wrong(text):
-            differs(f"{answer}\n      {text}")
-
-        headers, status = answer.headers, answer.status
-        if headers.get("content-type") != "application/problem+json":
-            wrong(f"content type {headers.get('content-type')!r}")
-        if headers.get("cache-control") != "no-store":
-            wrong(f"Cache-Control {headers.get('cache-control')!r}")
-        if status == 401 and not headers.get("www-authenticate", "").startswith(("Bearer", "Basic ")):
-            wrong(f"WWW-Authenticate {headers.get('www-authenticate')!r}")
-        if status == 405 and not headers.get("allow"):
-            wrong("405 without Allow")
+    def check_problem(self, response, row, method):
+        headers, status = response.headers, response.status
+        assert headers.get("content-type") == "application/problem+json", response
+        assert headers.get("cache-control") == "no-store", response
+        if status == 401:
+            assert headers.get("www-authenticate", "").startswith(("Bearer", "Basic ")), response
+        if status == 405:
+            assert headers.get("allow"), response
         after = headers.get("retry-after")
-        if status in (429, 503) and not re.fullmatch(r"[1-9]\d*", after or ""):
-            wrong(f"Retry-After {after!r}")
-        if status not in (429, 503) and after:
-            wrong("Retry-After where none is due")
+        if status in (429, 503):
+            assert re.fullmatch(r"[1-9]\d*", after or ""), response
+        else:
+            assert not after, response
         if method == "HEAD":
             return
-        problem = answer.json
-        if not isinstance(problem, dict):
-            return wrong("no problem in the body")
+        problem = response.json
+        assert isinstance(problem, dict), response
         schema = {"$ref": "#/components/schemas/Problem"}
-        for text in unfit(self.document, schema, problem):
-            wrong(text)
+        assert schema_errors(self.document, schema, problem) == [], response
         code = problem.get("code", "")
-        if not str(problem.get("type", "")).endswith("/" + str(code)):
-            wrong("`type` does not end in the code")
-        if problem.get("status") != status:
-            wrong("`status` is another than the answer's")
+        assert str(problem.get("type", "")).endswith("/" + str(code)), response
+        assert problem.get("status") == status, response
         for name in ("title", "detail", "code", "node", "request_id"):
-            if not problem.get(name):
-                wrong(f"`{name}` is empty")
-        if problem.get("request_id") != headers.get("x-request-id"):
-            wrong("`request_id` is another than X-Request-Id")
-        if problem.get("retryable") is not (status in (408, 429) or status >= 500):
-            wrong("`retryable` does not fit the status")
+            assert problem.get(name), response
+        assert problem.get("request_id") == headers.get("x-request-id"), response
+        assert problem.get("retryable") is (status in (408, 429) or status >= 500), response
         seconds = problem.get("retry_after_seconds")
-        if (after or None) != (None if seconds is None else str(seconds)):
-            wrong("`retry_after_seconds` and Retry-After differ")
+        assert (after or None) == (None if seconds is None else str(seconds)), response
         if code == "validation":
             errors = problem.get("errors") or []
-            if not errors:
-                wrong("no `errors`")
-            if not all(e.get("message") and e.get("code") for e in errors):
-                wrong("an error without message or code")
+            assert errors, response
+            assert all(e.get("message") and e.get("code") for e in errors), response
             # Only what is wrong with the body as a whole has no field to name.
-            if not all(e.get("field") or e.get("code") == "type" for e in errors):
-                wrong("an error without field")
-            if "expected struct" in problem.get("detail", ""):
-                wrong("the detail tells of the program's types")
+            assert all(e.get("field") or e.get("code") == "type" for e in errors), response
+            assert "expected struct" not in problem.get("detail", ""), response
         if row is None:
             self.provoked.add(("-", code))
-            if status not in (OUTSIDE.get(code), HEADS.get(code), 413):
-                wrong("the request belongs to no operation")
+            assert status in (OUTSIDE.get(code), HEADS.get(code), 413), response
             return
         self.provoked.add((row.id, code))
-        if str(status) not in row.answers:
-            wrong(f"the document lists no {status} for {row.id}")
-        elif code not in row.codes(status):
-            wrong(f"the document lists no `{code}` for {row.id}: {sorted(row.codes(status))}")
-        for name in row.answers.get(str(status), {}).get("headers", {}):
-            if name.lower() not in headers:
-                wrong(f"the document's header {name} is missing")
+        assert str(status) in row.responses, response
+        assert code in row.codes(status), response
+        for name in row.responses.get(str(status), {}).get("headers", {}):
+            assert name.lower() in headers, response
 
-    def check_success(self, answer, row, method):
-        def wrong(text):
-            differs(f"{answer}\n      {text}")
-
-        if not answer.headers.get("x-request-id"):
-            wrong("no X-Request-Id")
+    def check_success(self, response, row, method):
+        assert response.headers.get("x-request-id"), response
         if row is None:
             return
-        if answer.headers.get("cache-control") != "no-store":
-            wrong(f"Cache-Control {answer.headers.get('cache-control')!r}")
-        documented = row.answers.get(str(answer.status))
-        if documented is None:
-            return wrong(f"the document lists no {answer.status} for {row.id}")
+        assert response.headers.get("cache-control") == "no-store", response
+        documented = row.responses.get(str(response.status))
+        assert documented is not None, response
         for name in documented.get("headers", {}):
-            if name.lower() not in answer.headers:
-                wrong(f"the document's header {name} is missing")
+            assert name.lower() in response.headers, response
         content = documented.get("content", {}).get("application/json")
         if method == "HEAD":
             return
         if content is None:
-            if answer.json is not None or (answer.status == 204 and answer.body):
-                wrong("a body where the document has none")
+            assert response.json is None and (response.status != 204 or not response.body), response
             return
-        for text in unfit(self.document, content["schema"], answer.json):
-            wrong(text)
-        if isinstance(answer.json, dict) and "etag" in answer.json:
-            if answer.headers.get("etag") != f'"{answer.json["etag"]}"':
-                wrong(f"ETag {answer.headers.get('etag')!r} is not the field etag")
-        elif "etag" in answer.headers:
-            wrong("ETag without a field etag")
+        assert schema_errors(self.document, content["schema"], response.json) == [], response
+        if isinstance(response.json, dict) and "etag" in response.json:
+            assert response.headers.get("etag") == f'"{response.json["etag"]}"', response
+        else:
+            assert "etag" not in response.headers, f"{response}: ETag without a field etag"
 
     def ok(self, status, method, path, value=None, auth=None, **more):
-        answer = self.call(method, path, value, auth, **more)
-        if answer.status and answer.status != status:
-            differs(f"{answer}\n      wanted {status}")
-        return answer
+        response = self.call(method, path, value, auth, **more)
+        assert response.status == status, response
+        return response
 
     def problem(self, code, method, path, value=None, auth=None, field=None, **more):
-        answer = self.call(method, path, value, auth, **more)
-        if answer.status == 0:
-            return answer
-        if answer.code != code:
-            differs(f"{answer}\n      wanted the problem `{code}`")
-        elif field is not None:
-            fields = [e.get("field") for e in answer.json.get("errors") or []]
-            if field not in fields:
-                differs(f"{answer}\n      wanted an error at {field!r}, got {fields}")
-        return answer
+        response = self.call(method, path, value, auth, **more)
+        assert response.code == code, response
+        if field is not None:
+            fields = [e.get("field") for e in response.json.get("errors") or []]
+            assert field in fields, response
+        return response
 
 
 def path_of(operation, names=None, **more):
@@ -489,10 +180,8 @@ def register(client, name, auth=None):
 
 def log_in(client, name):
     value = {"username": name, "password": PHRASE.format(name)}
-    answer = client.ok(201, "POST", "/v1/sessions", value)
-    if answer.status != 201:
-        raise SystemExit(f"problems: no session: {answer}")
-    return bearer(answer.json["token"])
+    response = client.ok(201, "POST", "/v1/sessions", value)
+    return bearer(response.json["token"])
 
 
 # ---- what every operation of a kind refuses ------------------------------------------------------
@@ -683,16 +372,14 @@ def scopes(client, alice):
     """Alice administers and owns the queue, but her key lets her browse it and nothing else."""
     made = client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["browse"]}, alice).json
     key = bearer(made["secret"])
-    if (made["scopes"], made["limited"]) != (["browse"], True):
-        differs(f"a key with the scope browse says {made}")
+    assert (made["scopes"], made["limited"]) == (["browse"], True), f"a key with the scope browse says {made}"
     browsing = ("get_queue", "browse_messages", "get_message", "get_queue_history")
     for operation in client.operations:
         if operation.secured and operation.may("forbidden") and operation.id not in browsing:
             value = operation.example
             client.problem("forbidden", operation.method, path_of(operation), value, key)
     rights = client.ok(200, "GET", "/v1/queues/orders", auth=key).json["my_rights"]
-    if rights != ["browse"]:
-        differs(f"a key with the scope browse has the rights {rights}")
+    assert rights == ["browse"], f"a key with the scope browse has the rights {rights}"
     for wrong in ([], ["send", "send"], ["own"]):
         value = {"name": "k", "scopes": wrong}
         client.problem("validation", "POST", "/v1/api-keys", value, alice)
@@ -716,21 +403,20 @@ def routes(client, auth):
         for method in METHODS + ["BREW"]:
             if method in allowed:
                 continue
-            answer = client.problem("method-not-allowed", method, at, auth=auth)
-            listed = set(re.split(r",\s*", answer.headers.get("allow", "")))
-            if answer.status == 405 and listed != allowed:
-                differs(f"{answer}\n      Allow {sorted(listed)}, wanted {sorted(allowed)}")
+            response = client.problem("method-not-allowed", method, at, auth=auth)
+            listed = set(re.split(r",\s*", response.headers.get("allow", "")))
+            if response.status == 405:
+                assert listed == allowed, response
     for path in ("/livez", "/v1/queues/orders", "/v1/queues"):
-        answer = client.ok(200, "HEAD", path, auth=auth)
-        if answer.body:
-            differs(f"{answer}: HEAD with a body")
+        response = client.ok(200, "HEAD", path, auth=auth)
+        assert not response.body, response
     client.ok(404, "HEAD", "/nowhere")
 
 
 # ---- what single operations refuse ---------------------------------------------------------------
 
 
-def people(client, alice, bob):
+def users(client, alice, bob):
     taken = {"username": "alice", "password": PHRASE.format("alice")}
     client.problem("name-taken", "POST", "/v1/users", taken)
     for name, phrase, field in (("me", "long enough", "username"), ("-a", "long enough", "username"),
@@ -770,8 +456,7 @@ def people(client, alice, bob):
     for operation, path in (("list_users", "/v1/users"), ("list_queues", "/v1/queues")):
         first = client.ok(200, "GET", f"{path}?limit=1", auth=alice).json
         cursor = first.get("next_cursor", "")
-        if not OPAQUE.fullmatch(cursor):
-            differs(f"{operation}: the cursor {cursor!r} is not opaque")
+        assert OPAQUE.fullmatch(cursor), f"{operation}: the cursor is not opaque"
         client.ok(200, "GET", f"{path}?limit=1&cursor={cursor}", auth=alice)
         flipped = cursor[:-2] + ("A" if cursor[-2:-1] != "A" else "B") + cursor[-1:]
         client.problem("validation", "GET", f"{path}?cursor={flipped}", auth=alice,
@@ -785,10 +470,9 @@ def people(client, alice, bob):
 
 
 def queues(client, alice, bob):
-    answer = client.problem("config-differs", "PUT", "/v1/queues/orders",
+    response = client.problem("config-differs", "PUT", "/v1/queues/orders",
                             {"lease_seconds": 31, "replicas": 1}, alice, field="lease_seconds")
-    if len((answer.json or {}).get("errors") or []) != 2:
-        differs(f"{answer}\n      wanted each setting that differs")
+    assert len((response.json or {}).get("errors") or []) == 2, response
     client.problem("validation", "PATCH", "/v1/queues/orders", {"replicas": 1}, alice,
                    field="replicas")
     client.problem("validation", "PATCH", "/v1/queues/orders", {"ordering": "group"}, alice,
@@ -808,10 +492,9 @@ def queues(client, alice, bob):
     client.ok(204, "DELETE", "/v1/queues/bounded", auth=alice)
     grants = "/v1/queues/orders/grants"
     for wrong in ([], ["nonsense"], ["send", "send"], ["publish"], ["send", "subscribe"], "send", [5], [None]):
-        answer = client.problem("validation", "PUT", f"{grants}/bob", {"rights": wrong}, alice)
-        fields = [e["field"] for e in (answer.json or {}).get("errors") or []]
-        if not all(field.startswith("rights") for field in fields):
-            differs(f"{answer}\n      wanted an error at rights")
+        response = client.problem("validation", "PUT", f"{grants}/bob", {"rights": wrong}, alice)
+        fields = [e["field"] for e in (response.json or {}).get("errors") or []]
+        assert all(field.startswith("rights") for field in fields), response
     client.ok(200, "PUT", f"{grants}/%2A", {"rights": ["send"]}, alice)
     client.ok(204, "DELETE", f"{grants}/*", auth=alice)
     client.ok(204, "DELETE", f"{grants}/*", auth=alice)
@@ -827,31 +510,24 @@ def queues(client, alice, bob):
     client.problem("draining", "POST", "/v1/queues/drained/messages", sent, alice)
     # Declared at every start: whatever it answers must be in the document.
     for value in ({}, {"lease_seconds": 77}):
-        answer = client.call("PUT", "/v1/queues/drained", value, alice)
-        if answer.status not in (0, 200, 409):
-            differs(f"{answer}\n      wanted 200 or 409")
+        response = client.call("PUT", "/v1/queues/drained", value, alice)
+        assert response.status in (200, 409), response
     client.problem("name-taken", "PUT", "/v1/queues/drained", {}, bob)
     client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=refuse", auth=alice)
-    answer = client.ok(200, "GET", "/v1/queues/drained", auth=alice)
-    if (answer.json or {}).get("state") != "draining":
-        differs(f"{answer}\n      a deletion that was refused ended the draining")
+    response = client.ok(200, "GET", "/v1/queues/drained", auth=alice)
+    assert (response.json or {}).get("state") == "draining", response
     client.call("PATCH", "/v1/queues/drained", {"lease_seconds": 40}, alice)
     client.call("PUT", "/v1/queues/drained/grants/bob", {"rights": ["receive"]}, alice)
     client.ok(200, "POST", "/v1/queues/drained/leases", {}, alice)
     client.ok(204, "DELETE", f"/v1/queues/drained/leases/{lease['receipt']}", auth=alice)
-    for _ in range(50):
-        gone = client.call("GET", "/v1/queues/drained", auth=alice)
-        if gone.status == 404:
-            return
-        time.sleep(0.05)
-    differs(f"{gone}\n      wanted 404: the last message of a draining queue is settled")
+    wait_until("a draining queue is deleted once its last message is settled",
+               lambda: client.call("GET", "/v1/queues/drained", auth=alice).status == 404, timeout=3)
 
 
 def topics(client, alice, bob):
-    answer = client.problem("config-differs", "PUT", "/v1/topics/news",
+    response = client.problem("config-differs", "PUT", "/v1/topics/news",
                             {"max_bytes": 7, "replicas": 1}, alice, field="max_bytes")
-    if len((answer.json or {}).get("errors") or []) != 2:
-        differs(f"{answer}\n      wanted each setting that differs")
+    assert len((response.json or {}).get("errors") or []) == 2, response
     client.problem("name-taken", "PUT", "/v1/topics/news", {}, bob)
     client.problem("validation", "PATCH", "/v1/topics/news", {"replicas": 1}, alice,
                    field="replicas")
@@ -882,15 +558,15 @@ def topics(client, alice, bob):
     client.problem("unroutable", "POST", "/v1/topics/other/messages?require_route=true",
                    {"messages": [{"body": "a"}]}, alice)
     linked = client.ok(200, "GET", "/v1/queues/orders", auth=alice).json
-    if linked.get("linked_from") != [{"topic": "news", "subscription": "bobs"}]:
-        differs(f"a linked queue says {linked.get('linked_from')}")
+    assert linked.get("linked_from") == [{"topic": "news", "subscription": "bobs"}], (
+        f"a linked queue says {linked.get('linked_from')}")
     client.ok(204, "DELETE", "/v1/queues/orders/grants/bob", auth=alice)
-    if client.ok(200, "GET", bobs, auth=bob).json.get("status") != "suspended":
-        differs("who may not send into the queue any more has a subscription that is active")
+    assert client.ok(200, "GET", bobs, auth=bob).json.get("status") == "suspended", (
+        "the subscription is active although its owner may no longer send to the queue")
     given = {"rights": ["send", "receive"]}
     client.ok(200, "PUT", "/v1/queues/orders/grants/bob", given, alice)
-    if client.ok(200, "GET", bobs, auth=bob).json.get("status") != "active":
-        differs("who may send into the queue again has a subscription that is suspended")
+    assert client.ok(200, "GET", bobs, auth=bob).json.get("status") == "active", (
+        "the subscription is suspended although its owner may send to the queue again")
     # What a view says may be put back.
     config = client.ok(200, "GET", bobs, auth=bob).json["config"]
     client.ok(200, "PUT", bobs, config, bob)
@@ -954,11 +630,10 @@ def messages(client, alice):
     big = {"body": "a" * 41}
     client.problem("too-large", "POST", "/v1/queues/small/messages", {"messages": [big, big]},
                    alice, field="messages[1]")
-    answer = client.ok(201, "POST", "/v1/queues/small/messages",
+    response = client.ok(201, "POST", "/v1/queues/small/messages",
                        {"messages": [big, {"body": "a", "content_type": "b"}]}, alice)
-    results = (answer.json or {}).get("results") or [{}, {}]
-    if (results[0].get("code"), results[1].get("status")) != ("too-large", "stored"):
-        differs(f"{answer}\n      wanted too-large and stored")
+    results = (response.json or {}).get("results") or [{}, {}]
+    assert (results[0].get("code"), results[1].get("status")) == ("too-large", "stored"), response
 
 
 def keyed(client, alice, at):
@@ -966,8 +641,8 @@ def keyed(client, alice, at):
     key, one = {"idempotency-key": "a!~"}, {"messages": [{"body": "one"}]}
     first = client.ok(201, "POST", f"{at}/messages", one, alice, headers=key).json["results"][0]
     again = client.ok(201, "POST", f"{at}/messages", one, alice, headers=key).json["results"][0]
-    if (again["status"], again["id"]) != ("duplicate", first["id"]):
-        differs(f"the same send under the same key: {first}, then {again}")
+    assert (again["status"], again["id"]) == ("duplicate", first["id"]), (
+        f"the same send under the same key: {first}, then {again}")
     client.problem("idempotency-mismatch", "POST", f"{at}/messages",
                    {"messages": [{"body": "two"}]}, alice, headers=key, field="messages[0]")
     twice = {"messages": [{"body": "a", "dedup_id": "d"}, {"body": "b", "dedup_id": "d"}]}
@@ -1042,23 +717,21 @@ def receipts(client, alice):
     client.ok(200, "POST", at, {"ack": ["AAAA", receipt]}, alice)
 
 
-def answers(client, alice):
+def successful_responses(client, alice):
     """Answers that succeed, for what holds of every answer."""
     for operation in (o for o in client.operations if o.method == "GET"):
         # Ids are looked up where messages are; a stream has no end, so tests/binary/push.rs reads those.
         if "{message_id}" not in operation.path and not operation.id.startswith("stream_"):
             client.ok(200, "GET", path_of(operation), auth=alice)
-    by_hand(client, alice)
+    message_management(client, alice)
     for given in ("visible-~!", "a" * 64):
         client.ok(200, "GET", "/livez", headers={"x-request-id": given})
-        got = client.send("GET", "/livez", headers={"x-request-id": given})
-        if got.headers.get("x-request-id") != given:
-            differs(f"{got}: X-Request-Id is not echoed: {given!r}")
+        got = client.http.request("GET", "/livez", headers={"x-request-id": given})
+        assert got.headers.get("x-request-id") == given, got
     for given in ("a" * 65, "a b", "\t"):
-        got = client.send("GET", "/nowhere", headers={"x-request-id": given})
+        got = client.http.request("GET", "/nowhere", headers={"x-request-id": given})
         own = got.headers.get("x-request-id")
-        if own == given or not OPAQUE.fullmatch(own or ""):
-            differs(f"{got}: X-Request-Id {own!r} for the unfit {given!r}")
+        assert own != given and OPAQUE.fullmatch(own or ""), got
     for name in ("/v1/users/bob", "/v1/queues/orders"):
         etag = client.ok(200, "GET", name, auth=alice).headers.get("etag", "")
         for tag in (etag, etag.strip('"'), "*"):
@@ -1066,15 +739,14 @@ def answers(client, alice):
         client.ok(200, "PATCH", name, None, alice)
 
 
-def by_hand(client, alice):
+def message_management(client, alice):
     """Messages looked at, deleted, purged and driven back; none of them stays."""
     at = "/v1/queues/second"
     sent = {"messages": [{"body": "a"}, {"body_base64": "AA==", "delay_seconds": 600}]}
     ids = [r["id"] for r in client.ok(201, "POST", f"{at}/messages", sent, alice).json["results"]]
     for query, count in (("", 2), ("?state=delayed&include=body", 1), ("?state=dead", 0)):
         found = client.ok(200, "GET", f"{at}/messages{query}", auth=alice)
-        if len(found.json["items"]) != count:
-            differs(f"{found}\n      wanted {count} messages")
+        assert len(found.json["items"]) == count, found
     page = client.ok(200, "GET", f"{at}/messages?limit=1", auth=alice).json
     client.ok(200, "GET", f"{at}/messages?limit=1&cursor={page['next_cursor']}", auth=alice)
     client.problem("validation", "GET", f"{at}/messages?state=dead&cursor={page['next_cursor']}",
@@ -1090,38 +762,31 @@ def by_hand(client, alice):
     client.ok(200, "GET", "/v1/queues?include=stats", auth=alice)
     client.ok(200, "POST", f"{at}/redrives", None, alice)
     purged = client.ok(200, "DELETE", f"{at}/messages", auth=alice)
-    if purged.json["purged_count"] != 1:
-        differs(f"{purged}\n      wanted 1")
+    assert purged.json["purged_count"] == 1, purged
 
 
 def rates(client, alice, bob):
     """Last on a node: afterwards this address may not log in for a minute."""
     for n in range(120):
-        answer = client.call("POST", "/v1/api-keys", {"name": f"key {n}"}, bob)
-        if answer.status != 201:
+        response = client.call("POST", "/v1/api-keys", {"name": f"key {n}"}, bob)
+        if response.status != 201:
             break
-    if answer.code != "quota":
-        differs(f"{answer}\n      wanted the problem `quota`")
+    assert response.code == "quota", response
     taken = {"username": "alice", "password": PHRASE.format("alice")}
     for n in range(130):
-        answer = client.call("POST", "/v1/users", taken)
-        if answer.code != "name-taken":
+        response = client.call("POST", "/v1/users", taken)
+        if response.code != "name-taken":
             break
-    if answer.code != "rate-limited":
-        differs(f"{answer}\n      wanted the problem `rate-limited`")
+    assert response.code == "rate-limited", response
     wrong = {"username": "carol", "password": "wrong phrase"}
     for n in range(12):
-        answer = client.call("POST", "/v1/sessions", wrong)
-        if answer.code != "bad-credentials":
+        response = client.call("POST", "/v1/sessions", wrong)
+        if response.code != "bad-credentials":
             break
-    if answer.code != "rate-limited":
-        differs(f"{answer}\n      wanted the problem `rate-limited`")
+    assert response.code == "rate-limited", response
     # The name has had its tries: from here on each costs nothing, but counts for the address.
     for n in range(300):
-        if client.send("POST", "/v1/sessions", json.dumps(wrong).encode(),
-                       {"content-type": "application/json"}).status != 429:
-            differs("a login above the limit of its name is not answered with 429")
-            break
+        client.http.expect(429, "POST", "/v1/sessions", wrong)
     for operation in (o for o in client.operations if o.secured):
         client.problem("rate-limited", operation.method, path_of(operation), operation.example,
                        basic("alice", PHRASE.format("alice")))
@@ -1131,7 +796,7 @@ def rates(client, alice, bob):
     client.ok(200, "GET", "/v1/users/me", auth=alice)
 
 
-def first(client, node):
+def open_node_errors(client, node):
     client.use(node)
     client.problem("unauthenticated", "GET", "/v1/users/me")
     for name in ("alice", "bob", "carol"):
@@ -1146,15 +811,15 @@ def first(client, node):
     client.ok(200, "PUT", "/v1/topics/news/grants/bob", rights_given, alice)
     filtered = client.operation("put_subscription").example
     client.ok(201, "PUT", "/v1/topics/news/subscriptions/sports", filtered, alice)
-    answers(client, alice)
+    successful_responses(client, alice)
     credentials(client, alice)
     bodies(client, alice)
     parameters(client, alice)
     rights(client, alice, bob, carol)
     routes(client, alice)
-    early(client, node, alice)
-    heads(client, node)
-    people(client, alice, bob)
+    early_response(client, node, alice)
+    invalid_request_heads(client, node)
+    users(client, alice, bob)
     queues(client, alice, bob)
     topics(client, alice, bob)
     messages(client, alice)
@@ -1167,7 +832,7 @@ def first(client, node):
 BODY_BYTES = 2048
 
 
-def second(client, node):
+def closed_node_errors(client, node):
     client.use(node)
     admin = log_in(client, "root")
     register(client, "eva", admin)
@@ -1192,11 +857,11 @@ def second(client, node):
                    headers=kind)
     exact = b"{" + b" " * (BODY_BYTES - 2) + b"}"
     client.ok(200, "PUT", "/v1/queues/orders", auth=admin, raw=exact, headers=kind)
-    asked(client, node, admin)
+    expect_continue(client, node, admin)
     return admin, lease.json["messages"][0]["receipt"]
 
 
-def third(client, node, admin, receipt):
+def full_disk_errors(client, node, admin, receipt):
     """The disk is full up to its reserve: nothing grows, settling and deleting go on."""
     client.use(node)
     dora = {"username": "dora", "password": PHRASE.format("dora")}
@@ -1214,64 +879,45 @@ def third(client, node, admin, receipt):
     client.ok(200, "GET", "/v1/queues/orders", auth=admin)
     client.ok(204, "DELETE", f"/v1/queues/orders/leases/{receipt}", auth=admin)
     found = client.ok(200, "POST", "/v1/queues/orders/leases", {"auto_ack": True}, admin)
-    if [m.get("body") for m in (found.json or {}).get("messages", [])] != ["b"]:
-        differs(f"{found}\n      wanted the second message")
-    ending(client, node, admin)
+    assert [m.get("body") for m in (found.json or {}).get("messages", [])] == ["b"], found
+    shutdown(client, node, admin)
 
 
-def raw_answer(stream, what):
-    answer = http.client.HTTPResponse(stream)
-    try:
-        answer.begin()
-        return Answer(what, answer.status, answer.getheaders(), answer.read())
-    except (OSError, http.client.HTTPException) as error:
-        return Answer(what, body=f"{type(error).__name__}: {error}".encode())
-
-
-def asked(client, node, auth):
+def expect_continue(client, node, auth):
     """Who asks before sending a body that is too large is told at once."""
     head = (f"PUT /v1/queues/orders HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n"
             f"Content-Type: application/json\r\nContent-Length: {BODY_BYTES + 1}\r\n"
             f"Authorization: {auth['authorization']}\r\n\r\n")
-    with node.tls() as stream:
-        stream.settimeout(TIMEOUT)
+    with node.connect(timeout=TIMEOUT) as stream:
         stream.sendall(head.encode())
-        client.requests += 1
-        answer = raw_answer(stream, "PUT /v1/queues/orders with Expect: 100-continue")
-    check_raw(client, answer, "PUT", "/v1/queues/orders", "too-large")
+        response = Response.read_from(stream, "PUT /v1/queues/orders with Expect: 100-continue")
+    check_raw(client, response, "PUT", "/v1/queues/orders", "too-large")
 
 
-def early(client, node, auth):
+def early_response(client, node, auth):
     """A request refused before its body came: the connection goes on, or the answer says that not."""
     body = b'{"max_messages": 1}'
     head = (f"POST /v1/queues/orders/leases?nonsense=1 HTTP/1.1\r\nHost: localhost\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
             f"Authorization: {auth['authorization']}\r\n\r\n")
-    with node.tls() as stream:
-        stream.settimeout(TIMEOUT)
-        client.requests += 2
+    with node.connect(timeout=TIMEOUT) as stream:
         stream.sendall(head.encode())
         # Until the answer comes; should the node wait for the body, it gets it in the end.
         select.select([stream], [], [], 2)
-        try:
+        with contextlib.suppress(OSError):
             stream.sendall(body)
-        except OSError:
-            pass
-        what = "POST /v1/queues/orders/leases?nonsense=1, its body after its answer"
-        answer = raw_answer(stream, what)
-        check_raw(client, answer, "POST", "/v1/queues/orders/leases", "validation")
-        if answer.headers.get("connection", "").lower() == "close":
+        what = "POST /v1/queues/orders/leases?nonsense=1, its body after the response"
+        response = Response.read_from(stream, what)
+        check_raw(client, response, "POST", "/v1/queues/orders/leases", "validation")
+        if response.headers.get("connection", "").lower() == "close":
             return
-        try:
+        with contextlib.suppress(OSError):
             stream.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        except OSError:
-            pass
-        after = raw_answer(stream, "GET /livez after it on the same connection")
-        if after.status != 200:
-            differs(f"{answer}\n      the connection is closed and the answer does not say so: {after}")
+        after = Response.read_from(stream, "GET /livez after it on the same connection")
+        assert after.status == 200, response
 
 
-def heads(client, node):
+def invalid_request_heads(client, node):
     """Heads that no operation gets to see: too large, or no HTTP. The answer says that it ends."""
     get = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
     fields = b"".join(b"x-%d: a\r\n" % n for n in range(200))
@@ -1291,47 +937,44 @@ def heads(client, node):
         ("malformed", get + b"content-length: 1\r\ncontent-length: 2\r\n\r\n"),
         ("malformed", get + b"transfer-encoding: none\r\n\r\n"),
     ):
-        with node.tls() as stream:
-            stream.settimeout(TIMEOUT)
-            client.requests += 1
+        with node.connect(timeout=TIMEOUT) as stream:
             stream.sendall(head)
-            answer = raw_answer(stream, f"the head {head[:60]!r} of {len(head)} bytes")
-        if answer.status == 0:
-            differs(f"{answer}")
-            continue
-        client.problems += 1
-        client.check_problem(answer, None, "GET")
-        if (answer.code, answer.status) != (code, HEADS[code]):
-            differs(f"{answer}\n      wanted {HEADS[code]} `{code}`")
-        if answer.headers.get("connection") != "close":
-            differs(f"{answer}\n      the connection ends and the answer does not say so")
-        if not OPAQUE.fullmatch(answer.headers.get("x-request-id", "")):
-            differs(f"{answer}: X-Request-Id {answer.headers.get('x-request-id')!r}")
+            response = Response.read_from(stream, f"the head {head[:60]!r} of {len(head)} bytes")
+        client.check_problem(response, None, "GET")
+        assert (response.code, response.status) == (code, HEADS[code]), response
+        assert response.headers.get("connection") == "close", response
+        assert OPAQUE.fullmatch(response.headers.get("x-request-id", "")), response
 
 
-def until(what, attempt):
-    """Tries for as long as something takes to come about."""
-    for _ in range(150):
-        if attempt():
-            return
-        time.sleep(0.2)
-    differs(f"{what}: not within 30 s")
+def start_dev_cluster(sandbox):
+    """Starts `tertulia dev`. Returns its three nodes, whose `process` is their common parent."""
+    port, directory = sandbox.allocate_ports(nodes=3), sandbox.directory / "dev"
+    parent = sandbox.spawn("dev", [sandbox.binary, "dev", "--port", str(port), "--dir", directory])
+    nodes = [sandbox.node(port + 10 * n, DATA_DIR=directory / f"node-{n + 1}") for n in range(3)]
+    for node in nodes:
+        node.name, node.process = "dev", parent
+    return [node.wait_until_ready() for node in nodes]
 
 
-def together(client, trio):
-    """What only a node among others answers."""
-    client.use(trio)
-    silent = trio.tls()
+def send_signal(node, number):
+    os.kill(int((node.data_dir / "pid").read_text()), number)
+
+
+def cluster_errors(client, nodes):
+    """Errors that only a member of a cluster returns."""
+    until = functools.partial(wait_until, timeout=30, interval=0.2)
+    client.use(nodes[0])
+    silent = nodes[0].connect()
     silent.sendall(b"POST /v1/sessions HTTP/1.1\r\nHost: localhost\r\n"
                    b"Content-Type: application/json\r\nContent-Length: 9\r\n\r\n{")
     phrase = PHRASE.format("zoe")
     client.ok(201, "POST", "/v1/users", {"username": "zoe", "password": phrase})
     zoe, changes = basic("zoe", phrase), "/v1/cluster/layout/changes"
     ids = []
-    for trio.at in (0, 1, 2):
-        client.connection = None
+    for node in nodes:
+        client.connect(node)
         ids.append(client.ok(200, "GET", "/v1/cluster", auth=zoe).json["node"])
-    trio.at, client.connection = 0, None
+    client.connect(nodes[0])
 
     def change(status, kind, node, **more):
         return client.ok(status, "POST", changes, {"kind": kind, "node": node, **more}, zoe)
@@ -1341,43 +984,38 @@ def together(client, trio):
         client.ok(201, "PUT", f"/v1/queues/single-{name}", {"replicas": 1}, zoe)
         if change(200, "remove", ids[2], dry_run=True).json["at_risk"]:
             break
-    trio.signal(2, signal.SIGSTOP)
+    send_signal(nodes[2], signal.SIGSTOP)
     lost = {"kind": "remove", "node": ids[2], "dry_run": True}
     until("a node that has the only copy of a queue is missed",
           lambda: client.call("POST", changes, lost, zoe).code == "would-lose-data")
     client.problem("validation", "POST", changes, {"kind": "drain", "node": ids[2]}, zoe, "node")
-    trio.signal(2, signal.SIGCONT)
+    send_signal(nodes[2], signal.SIGCONT)
     drain = {"kind": "drain", "node": ids[2]}
     until("it is heard of again", lambda: client.call("POST", changes, drain, zoe).status == 202)
     rest = {"kind": "rest", "node": ids[0]}
     client.problem("layout-changed", "POST", changes, rest, zoe)
-    trio.at, client.connection = 2, None
+    client.connect(nodes[2])
     until("a drained node is no member",
           lambda: client.call("GET", "/readyz").code == "not-a-member")
-    trio.at, client.connection = 0, None
+    client.connect(nodes[0])
     layout = client.ok(200, "GET", "/v1/cluster/layout", auth=zoe).json
-    if "change" in layout or {m["node"] for m in layout["members"]} != set(ids[:2]):
-        differs(f"the drained node is still there: {layout}")
+    assert "change" not in layout and {m["node"] for m in layout["members"]} == set(ids[:2]), (
+        f"the drained node is still there: {layout}")
     # Of two members one is no majority.
-    trio.signal(1, signal.SIGKILL)
+    send_signal(nodes[1], signal.SIGKILL)
     until("one of two is no majority",
           lambda: client.call("PUT", "/v1/queues/late", {}, zoe).code == "not-enough-replicas")
     silent.settimeout(BODY_SECONDS + TIMEOUT)
-    client.requests += 1
-    answer = raw_answer(silent, "POST /v1/sessions whose body does not come")
-    check_raw(client, answer, "POST", "/v1/sessions", "body-timeout")
+    response = Response.read_from(silent, "POST /v1/sessions whose body does not come")
+    check_raw(client, response, "POST", "/v1/sessions", "body-timeout")
 
 
-def check_raw(client, answer, method, path, code):
-    if answer.status == 0:
-        return differs(f"{answer}")
-    client.problems += 1
-    client.check_problem(answer, client.row(method, path), method)
-    if answer.code != code:
-        differs(f"{answer}\n      wanted the problem `{code}`")
+def check_raw(client, response, method, path, code):
+    client.check_problem(response, client.row(method, path), method)
+    assert response.code == code, response
 
 
-def ending(client, node, auth):
+def shutdown(client, node, auth):
     """SIGTERM: waits end early, and a request that had begun learns that the node is not ready."""
     client.ok(200, "GET", "/readyz")
     wait = json.dumps({"wait_seconds": 20}).encode()
@@ -1385,101 +1023,53 @@ def ending(client, node, auth):
             f"{auth['authorization']}\r\nContent-Type: application/json\r\n"
             f"Content-Length: {len(wait)}\r\n\r\n").encode() + wait
     half = b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n"
-    with node.tls() as waiting, node.tls() as open_one:
-        for stream in (waiting, open_one):
-            stream.settimeout(TIMEOUT)
+    with node.connect(timeout=TIMEOUT) as waiting, node.connect(timeout=TIMEOUT) as open_one:
         waiting.sendall(poll)
         open_one.sendall(half)
-        client.requests += 2
-        for _ in range(500):
-            if "\ntertulia_receivers_waiting 1\n" in client.send("GET", "/metrics").body.decode():
-                break
-            time.sleep(0.01)
-        else:
-            differs("a long poll is not among the receivers that wait")
-        told = time.monotonic()
+        wait_until("the long poll is waiting", lambda: node.metrics()["tertulia_receivers_waiting"] == 1, timeout=5)
+        signaled_at = time.monotonic()
         node.process.send_signal(signal.SIGTERM)
-        answer = raw_answer(waiting, "a long poll while the node stops")
-        if answer.status != 200 or (answer.json or {}).get("messages") != []:
-            differs(f"{answer}\n      wanted 200 without messages")
-        if time.monotonic() - told > 5:
-            differs("a long poll is not answered early while the node stops")
+        response = Response.read_from(waiting, "a long poll while the node stops")
+        assert response.status == 200 and (response.json or {}).get("messages") == [], response
+        assert time.monotonic() - signaled_at <= 5, "a long poll does not return early while the node stops"
         open_one.sendall(b"X-Request-Id: late\r\n\r\n")
-        answer = raw_answer(open_one, "GET /readyz while the node stops")
-        check_raw(client, answer, "GET", "/readyz", "not-ready")
-    try:
-        code = node.process.wait(TIMEOUT)
-    except subprocess.TimeoutExpired:
-        return differs("the node does not end after SIGTERM")
-    if code != 0:
-        differs(f"the node ended with {code}\n{node.tail()}")
+        response = Response.read_from(open_one, "GET /readyz while the node stops")
+        check_raw(client, response, "GET", "/readyz", "not-ready")
+    assert node.process.wait(TIMEOUT) == 0
 
 
-def main():
-    if len(sys.argv) != 2:
-        raise SystemExit(__doc__)
-    binary = os.path.realpath(sys.argv[1])
-    work = tempfile.mkdtemp()
-    client, nodes = Client(), []
-    try:
-        nodes.append(Node(binary, os.path.join(work, "first"), {"AUTH__REGISTRATION": "open"}))
-        first(client, nodes[0])
-        nodes[0].kill()
-        secret = os.path.join(work, "password")
-        with open(secret, "w", encoding="utf-8") as file:
-            file.write(PHRASE.format("root") + "\n")
-        free = shutil.disk_usage(work).free
-        closed = {"AUTH__REGISTRATION": "closed", "AUTH__ADMIN_USERNAME": "root",
-                  "AUTH__ADMIN_PASSWORD_FILE": secret, "HTTP__MAX_BODY_BYTES": BODY_BYTES}
-        nodes.append(Node(binary, os.path.join(work, "second"), closed))
-        admin, receipt = second(client, nodes[1])
-        nodes[1].kill()
-        full = {**closed, "STORE__RESERVE_BYTES": free + (1 << 40)}
-        nodes.append(Node(binary, os.path.join(work, "second"), full))
-        third(client, nodes[2], admin, receipt)
-        nodes[2].kill()
-        nodes.append(Trio(binary, os.path.join(work, "three")))
-        together(client, nodes[3])
-        nodes[3].kill()
-        nodes.append(Lonely(binary, nodes[3]))
-        client.node, client.connection = nodes[4], None
-        client.problem("starting", "GET", "/readyz")
-        for node in nodes:
-            with open(os.path.join(node.folder, "out"), encoding="utf-8", errors="replace") as out:
-                for line in [l for l in out if "panicked" in l][:3]:
-                    differs(f"a panic in the log: {line.strip()}")
-    except (KeyError, IndexError, TypeError, AttributeError):
-        # What an answer lacked, the differences before it tell of.
-        differs(f"the run broke off\n{traceback.format_exc()}")
-    finally:
-        for node in nodes:
-            node.kill()
-        shutil.rmtree(work, ignore_errors=True)
+def test_every_documented_problem_code_is_provoked(sandbox):
+    client = CheckingClient()
+    node = sandbox.node(AUTH__REGISTRATION="open").start()
+    open_node_errors(client, node)
+    node.kill()
 
-    named = {c for o in client.operations for s in o.answers for c in o.codes(s)} | set(OUTSIDE)
-    codes = {code for _, code in client.provoked}
-    for code in sorted(named - codes - set(EXEMPT)):
-        differs(f"`{code}` is in the document and was not provoked")
-    for code in sorted(codes & set(EXEMPT)):
-        differs(f"`{code}` is exempt ({EXEMPT[code]}) and was provoked")
-    for code in sorted(set(EXEMPT) - named):
-        differs(f"`{code}` is exempt and not in the document")
-    for code in sorted(codes - named):
-        differs(f"`{code}` was answered and is not in the document")
-    pairs = {(o.id, c) for o in client.operations for s in o.answers for c in o.codes(s)}
-    met = pairs & client.provoked
-    for index, text in enumerate(differences, 1):
-        text = text.replace(work, "WORK")
-        print(f"{index:4}. {text}")
-    print(f"problems: {len(codes & named)} of {len(named)} codes ({len(EXEMPT)} exempt), "
-          f"{len(met)} of {len(pairs)} pairs, {client.requests} requests, {client.problems} "
-          f"problems, {client.successes} successes, {time.monotonic() - began:.1f} s, "
-          f"{len(differences)} differences")
-    if "PROBLEMS_MISSING" in os.environ:
-        for pair in sorted(pairs - met):
-            print("   not provoked:", *pair)
-    sys.exit(1 if differences else 0)
+    password_file = sandbox.directory / "password"
+    password_file.write_text(PHRASE.format("root") + "\n")
+    node = sandbox.node(AUTH__REGISTRATION="closed", AUTH__ADMIN_USERNAME="root",
+                        AUTH__ADMIN_PASSWORD_FILE=password_file, HTTP__MAX_BODY_BYTES=BODY_BYTES).start()
+    admin, receipt = closed_node_errors(client, node)
+    node.kill()
+    node.settings["STORE__RESERVE_BYTES"] = shutil.disk_usage(sandbox.directory).free + (1 << 40)
+    full_disk_errors(client, node.start(), admin, receipt)
 
+    nodes = start_dev_cluster(sandbox)
+    cluster_errors(client, nodes)
+    nodes[0].process.terminate()
+    nodes[0].process.wait(30)
+    # One member starts without the others, with the settings that `dev` left in its data directory.
+    alone = sandbox.node(nodes[0].port, DATA_DIR=nodes[0].data_dir)
+    del alone.settings["HTTP__LISTEN"]
+    alone.spawn()
+    wait_until("the node listens", lambda: alone.status("/readyz") == 503)
+    client.connect(alone)
+    client.problem("starting", "GET", "/readyz")
+    assert sandbox.panics() == []
 
-if __name__ == "__main__":
-    main()
+    pairs = {(it.id, code) for it in client.operations for status in it.responses for code in it.codes(status)}
+    documented = {code for _, code in pairs} | OUTSIDE.keys()
+    provoked = {code for _, code in client.provoked}
+    print(f"{len(provoked)} of {len(documented)} codes, {len(pairs & client.provoked)} of {len(pairs)} pairs")
+    print("not provoked:", *(f"{operation}:{code}" for operation, code in sorted(pairs - client.provoked)))
+    assert EXEMPT.keys() <= documented
+    assert provoked == documented - EXEMPT.keys()
