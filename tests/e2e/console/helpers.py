@@ -1,25 +1,15 @@
-"""What the scenes of tests/console.py share: a cluster, its API, and a browser page that notes every fault."""
+"""The API client and the page object that the console tests share."""
 
-import base64
-import collections
-import json
+import functools
 import os
 import re
-import shutil
-import subprocess
-import tempfile
-import time
-from pathlib import Path
 from urllib.parse import urlsplit
 
-import catalog
-from playwright.sync_api import expect
+from playwright.sync_api import Error, expect
 
-ROOT = Path(__file__).resolve().parent.parent
+from harness import PASSWORD, ROOT, wait_until
+
 FILES = ROOT / "src/api/console"
-AXE = "axe-core@4.14.1"
-PORT = catalog.PORT = int(os.environ.get("CONSOLE_PORT", "18420"))
-PHRASE = catalog.PHRASE
 WAIT_SECONDS = 90
 POLICY = ("default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
           "base-uri 'none'; form-action 'none'; frame-ancestors 'none'")
@@ -27,28 +17,7 @@ WIDE, NARROW = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
 HOSTILE = '<img src=x onerror="window.hacked=1">'
 LATER = re.compile("Too few nodes answer|too much to do|Another change of the cluster|the node answers")
 
-COUNTS = collections.Counter()
-# The texts of all refusals that a scene has seen.
-REFUSALS = []
-expect.set_options(timeout=WAIT_SECONDS * 1000)
-
-
-class Differs(Exception):
-    """Something is not as expected."""
-
-
-def want(ok, text):
-    if not ok:
-        raise Differs(text)
-
-
-def until(what, test):
-    """Waits until the test gives something, and returns that."""
-    end = time.monotonic() + WAIT_SECONDS
-    while not (found := test()):
-        want(time.monotonic() < end, f"{what}: not within {WAIT_SECONDS} s")
-        time.sleep(0.1)
-    return found
+until = functools.partial(wait_until, timeout=WAIT_SECONDS, interval=0.1)
 
 
 def joined(group):
@@ -58,76 +27,26 @@ def joined(group):
     return re.sub(r"^import (?!.*\./vendor/).*\n", "", text, flags=re.M)
 
 
-def install_axe():
-    folder = ROOT / "target/console-axe"
-    flags = ["--silent", "--no-audit", "--no-fund", "--no-package-lock", "--ignore-scripts", "--prefer-offline"]
-    subprocess.run(["npm", "install", "--prefix", folder, *flags, AXE], check=True)
-    return (folder / "node_modules/axe-core/axe.min.js").read_text()
-
-
-class Cluster:
-    """Three nodes in three zones, without a user; gone, with their folders, at the end."""
-
-    def __init__(self, binary):
-        self.binary, self.folder = str(Path(binary).resolve()), tempfile.mkdtemp()
-        self.secret, self.nodes = base64.b64encode(os.urandom(32)).decode(), []
-
-    def add(self):
-        node = catalog.Node(self.binary, self.folder, len(self.nodes), self.secret)
-        node.env["TERTULIA_CLUSTER__ZONE"] = f"rack-{len(self.nodes) % 3 + 1}"
-        if len(self.nodes) >= 3:
-            # A later node names itself too, among three seeds.
-            node.env["TERTULIA_CLUSTER__SEEDS"] = ",".join(f"127.0.0.1:{at + 1}" for at in (PORT, PORT + 10, node.port))
-        self.nodes.append(node)
-        node.start()
-        return node
-
-    def __enter__(self):
-        try:
-            for _ in range(3):
-                self.add()
-            until("the nodes are ready", lambda: all(node.is_ready() for node in self.nodes))
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
-
-    def __exit__(self, *_):
-        for node in self.nodes:
-            node.kill()
-        shutil.rmtree(self.folder, ignore_errors=True)
-
-
 class Api:
-    """A user beside the browser, who prepares a scene and checks what a click has done."""
+    """A user outside the browser, who prepares a test and checks what a click has done."""
 
     def __init__(self, node, name, register=False):
-        self.node, self.token = node, None
+        self.node, self.name = node, name
+        # A busy node may respond with 429 or 503.
+        options = {"timeout": 60, "retry_interval": 0.1}
         if register:
-            self("POST", "users", {"username": name, "password": PHRASE})
-        self.token = self("POST", "sessions", {"username": name, "password": PHRASE})["token"]
-
-    def answer(self, method, path, body=None, token=None, key=None):
-        client = catalog.Client(self.node, token or self.token)
-        client.head |= {"idempotency-key": key} if key else {}
-        try:
-            return client.call(method, f"/v1/{path}", body)
-        finally:
-            client.http.close()
+            node.register(name, **options)
+        else:
+            node.tokens[name] = node.log_in(name, **options)
+        self.token, self.client = node.tokens[name], node.client(name, **options)
 
     def status(self, path, token=None):
-        return self.answer("GET", path, token=token)[0]
+        return self.client.request("GET", f"/v1/{path}", headers={"authorization": f"Bearer {token or self.token}"}).status
 
     def __call__(self, method, path, body=None):
-        # A busy node may refuse, and a repeat must not send twice.
+        # A retry must not send a message twice.
         key = os.urandom(8).hex() if method == "POST" and path.endswith("/messages") else None
-
-        def answered():
-            status, text = self.answer(method, path, body, key=key)
-            return status not in (429, 503) and (status, text)
-        status, text = until(f"{method} {path}", answered)
-        want(status < 300, f"{method} {path}: {status}: {text[:300]}")
-        return json.loads(text) if text else None
+        return self.client.expect(range(200, 300), method, f"/v1/{path}", body, {"idempotency-key": key}) or None
 
     def send(self, to, bodies, **fields):
         for at in range(0, len(bodies), 100):
@@ -156,11 +75,13 @@ class Api:
 class Ui:
     """A tab with the console. Errors of the page, of its policy and requests to other hosts are faults."""
 
-    def __init__(self, browser, node, options, axe, locale="en-GB"):
-        self.origin, self.options, self.axe, self.faults = f"https://localhost:{node.port}", options, axe, []
+    def __init__(self, browser, node, options, axe, seen_errors, locale="en-GB", keep_open=False):
+        self.origin, self.options, self.axe, self.faults = node.url, options, axe, []
+        self.seen_errors, self.keep_open = seen_errors, keep_open
         self.context = browser.new_context(ignore_https_errors=True, viewport=WIDE, locale=locale)
+        expect.set_options(timeout=WAIT_SECONDS * 1000)
         self.context.set_default_timeout(WAIT_SECONDS * 1000)
-        if options.from_disk:
+        if options.console_from_disk:
             self.context.route(re.compile(r"^https://[^/]+/(console/.*)?$"), self.from_disk)
         self.page = page = self.context.new_page()
         self.main, self.dialog = page.locator("main"), page.locator("dialog[open]").last
@@ -176,11 +97,11 @@ class Ui:
         route.fulfill(**file, headers={"content-security-policy": POLICY})
 
     def logged(self, line):
-        # The browser logs each refusal of the API as an error; the scenes check those themselves.
-        refusal = line.text.startswith("Failed to load resource") and "/v1/" in line.location["url"]
+        # The browser logs each error response of the API; the tests check those themselves.
+        api_error = line.text.startswith("Failed to load resource") and "/v1/" in line.location["url"]
         # And it asks for the icon at each change of the address, also of a node that is dead or starting.
         icon = re.search("net::ERR_|status of 503", line.text) and line.location["url"].endswith("/icon.svg")
-        if line.type == "error" and not refusal and not icon:
+        if line.type == "error" and not api_error and not icon:
             self.faults.append(f"{line.text} ({line.location['url']})")
 
     def requested(self, request):
@@ -188,11 +109,14 @@ class Ui:
             self.faults.append(f"the page asked another host: {request.url}")
 
     def check(self):
-        want(not self.faults, "; ".join(self.faults))
+        assert not self.faults, "; ".join(self.faults)
 
-    def close(self):
-        self.check()
-        self.context.close()
+    def dump(self):
+        """The browser errors and the end of the page's text, for a failure report."""
+        try:
+            return f"{self.faults}\n{self.page.locator('body').inner_text(timeout=5000)[-3000:]}"
+        except Error as error:
+            return f"{self.faults}\n{error}"
 
     def go(self, address, title=None):
         self.page.goto(f"{self.origin}/#/{address}")
@@ -202,7 +126,7 @@ class Ui:
     def at(self, title):
         expect(self.page.get_by_role("heading", level=1)).to_have_text(title)
 
-    def sign_in(self, name, password=PHRASE):
+    def sign_in(self, name, password=PASSWORD):
         self.fill({"User name": name, "Password": password})
         self.press("Sign in")
 
@@ -261,15 +185,14 @@ class Ui:
             return self.ends_with(done)
         until(name, is_done)
         expect(self.page.locator("dialog[open]")).to_have_count(0)
-        COUNTS["actions"] += 1
 
     def ends_with(self, wanted):
         """Waits for `wanted`. False if a busy cluster says "later" instead: a user would try again."""
         alert = self.page.locator("dialog[open] [role=alert], .notice [role=alert]")
         expect(wanted.or_(alert).first).to_be_visible()
-        refusals = alert.all_inner_texts()
-        want(all(LATER.search(text) for text in refusals), f"refused: {refusals}")
-        return not refusals
+        errors = alert.all_inner_texts()
+        assert all(LATER.search(text) for text in errors), f"refused: {errors}"
+        return not errors
 
     def lists(self, text=None, rows=None):
         """Messages are listed once, perhaps by a copy that lags: if they are not as expected, a user refreshes."""
@@ -289,13 +212,12 @@ class Ui:
 
     def refused(self, name, said):
         self.press(name)
-        self.refusal(said)
+        self.sees_error(said)
 
-    def refusal(self, said):
+    def sees_error(self, said):
         alert = self.scope().get_by_role("alert").filter(has_text=said).first
         expect(alert).to_be_visible()
-        REFUSALS.append(alert.inner_text())
-        COUNTS["refusals"] += 1
+        self.seen_errors.append(alert.inner_text())
 
     def sees(self, *texts):
         for text in texts:
@@ -304,7 +226,6 @@ class Ui:
     def offers_not(self, *names):
         for name in names:
             expect(self.button(name).or_(self.main.get_by_role("link", name=name, exact=True))).to_have_count(0)
-            COUNTS["things not offered"] += 1
 
     def row(self, text):
         return self.main.get_by_role("row").filter(has_text=text)
@@ -327,15 +248,13 @@ class Ui:
             self.dismiss()
             found = page.evaluate(AUDIT)
             self.picture(f"{name}-{size['width']}")
-            want(not found, f"{name}, {scheme}, {size['width']} pixels: {found}")
-            COUNTS["runs of axe"] += 1
-        want(not page.evaluate("window.hacked || document.querySelector('img[src=x]')"), f"{name}: markup was run")
-        COUNTS["views"] += 1
+            assert not found, f"{name}, {scheme}, {size['width']} pixels: {found}"
+        assert not page.evaluate("window.hacked || document.querySelector('img[src=x]')"), f"{name}: markup was run"
         self.check()
 
     def picture(self, name):
-        if self.options.pictures:
-            self.page.screenshot(path=self.options.pictures / f"{name}.png", full_page=not self.dialog.count())
+        if self.options.screenshots:
+            self.page.screenshot(path=self.options.screenshots / f"{name}.png", full_page=not self.dialog.count())
 
 
 # axe reads the page in many steps, and a refresh between them would show it a mixture.

@@ -1,16 +1,18 @@
-"""Scenes of tests/console.py: queues, messages, dead letters and topics."""
+"""Queues, messages, dead letters and topics."""
 
 import base64
 import json
 import re
 import time
 
-from console_kit import COUNTS, HOSTILE, expect, until, want
+from playwright.sync_api import expect
+
+from .helpers import HOSTILE, until
 
 ORDER = '{"order":9007199254740993,"items":["two coffees","one tea"],"paid":true,"note":{}}'
 
 
-def make_a_queue(ui, api):
+def test_create_a_queue(ui, api):
     ui.go("queues", "Queues")
     ui.open("New queue", {"Name": "orders"})
     ui.dialog.get_by_text("Settings", exact=True).click()
@@ -37,7 +39,7 @@ def make_a_queue(ui, api):
     ui.open("Change settings", {"Failures until dead": 3, "Largest message (bytes)": 2000})
     ui.does("Save", "Saved.")
     config = api("GET", "queues/orders")["config"]
-    want((config["max_failures"], config["lease_seconds"], config["max_in_flight"]) == (3, 45, 500), f"{config}")
+    assert (config["max_failures"], config["lease_seconds"], config["max_in_flight"]) == (3, 45, 500), f"{config}"
     ui.audit("queue-settings")
 
     ui.go("queues", "Queues")
@@ -48,10 +50,10 @@ def make_a_queue(ui, api):
     ui.page.keyboard.press("Escape")
     expect(ui.button("New queue")).to_be_focused()
     ui.go("queues/nowhere", "nowhere")
-    ui.refusal("There is no such queue.")
+    ui.sees_error("There is no such queue.")
 
 
-def send(ui, api):
+def test_send_messages(ui, api):
     ui.go("queues/orders/messages", "orders")
     ui.open("Send message", {"Body": "x" * 3000})
     ui.refused("Send", "This is too large.")
@@ -81,7 +83,7 @@ def send(ui, api):
     ui.audit("queue-messages")
 
 
-def look(ui, api):
+def test_inspect_messages(ui, api):
     ui.open(ORDER)
     ui.sees('"order": 9007199254740993', f"note={HOSTILE}", "no consumer is asking", "waits for a receive")
     ui.audit("message-json")
@@ -89,13 +91,12 @@ def look(ui, api):
     ui.open(HOSTILE)
     expect(ui.dialog.locator("pre")).to_have_text(HOSTILE)
     ui.audit("message-hostile")
-    COUNTS["hostile texts"] += 2
     ui.leave()
     ui.open(ui.main.get_by_role("button", name="application/octet-stream"))
     ui.sees("00 01 02 03")
     with ui.page.expect_download() as saved:
         ui.press("Download")
-    want(saved.value.path().read_bytes() == bytes(range(70)), "the download differs from the body")
+    assert saved.value.path().read_bytes() == bytes(range(70)), "the download differs from the body"
     ui.audit("message-bytes")
     ui.open("Delete")
     ui.does("Delete", "1 message is deleted.")
@@ -110,7 +111,7 @@ def look(ui, api):
     ui.lists(rows=3)
 
 
-def consumers(ui, api):
+def test_consumers(ui, api):
     first, _ = api.lease("queues/orders", 2)
     api.holds("queues/orders", leased=2)
     ui.tab("Consumers")
@@ -136,10 +137,9 @@ def transfers(ui, name, said):
     until(name, lambda: ui.press(name) or ui.ends_with(ui.button("Done")))
     ui.sees(said)
     ui.leave("Done")
-    COUNTS["actions"] += 1
 
 
-def move_and_delete(ui, api):
+def test_move_and_delete(ui, api):
     api("PUT", "queues/spare", {})
     api.send("queues/spare", [f"spare {n}" for n in range(120)])
     api.holds("queues/spare", ready=120)
@@ -191,7 +191,7 @@ def move_and_delete(ui, api):
     until("the queue is gone", lambda: api.status("queues/spare") == 404)
 
 
-def pause(ui, api):
+def test_pause_and_resume(ui, api):
     """From "something is stuck" to "it flows again", with no reload."""
     ui.go("queues/orders", "orders")
     ui.does("Pause", "orders is paused.")
@@ -200,10 +200,10 @@ def pause(ui, api):
     ui.sees("Delivery is paused")
     ui.audit("queue-summary")
     ui.does("Resume", "orders delivers again.")
-    want(not api("GET", "queues/orders")["config"]["paused"], "it is still paused")
+    assert not api("GET", "queues/orders")["config"]["paused"], "it is still paused"
 
 
-def dead_letters(ui, api):
+def test_dead_letter_queue(ui, api):
     api("PUT", "queues/failed", {})
     api("PUT", "queues/invoices", {"dead_letter": "failed", "max_failures": 1})
     api.send("queues/invoices", [json.dumps({"invoice": 4100 + n, "customer": f"c-{n * 37}"}) for n in range(70)])
@@ -221,14 +221,13 @@ def dead_letters(ui, api):
     ui.lists("70 dead letters · 3 reasons")
     expect(ui.main.get_by_role("heading", level=2)).to_have_text(
         ["tax service: connection refused", "no such customer", HOSTILE])
-    COUNTS["hostile texts"] += 1
     ui.audit("queue-dead")
 
     body = ui.rows().nth(2).locator("button.preview").inner_text()
     ui.rows().nth(2).get_by_role("checkbox").check()
     ui.open("Redrive 1 selected")
     transfers(ui, "Redrive", "1 message is back.")
-    want(api.lease("queues/invoices", 1, auto_ack=True)[0]["body"] == body, "another letter is back")
+    assert api.lease("queues/invoices", 1, auto_ack=True)[0]["body"] == body, "another letter is back"
     ui.open("Redrive these 7: no such customer")
     transfers(ui, "Redrive", "7 messages are back.")
     api.lease("queues/invoices", 7, auto_ack=True)
@@ -242,7 +241,7 @@ def dead_letters(ui, api):
     ui.press("Stop")
     ui.sees("are left.")
     paced, seconds = int(re.search(r"(\d+) messages are back", ui.dialog.inner_text())[1]), time.monotonic() - began
-    want(paced <= 1 + seconds, f"{paced} letters are back after {seconds:.1f} s")
+    assert paced <= 1 + seconds, f"{paced} letters are back after {seconds:.1f} s"
     ui.audit("redrive-stopped")
     ui.leave("Done")
     api.holds("queues/invoices", ready=paced)
@@ -254,7 +253,7 @@ def dead_letters(ui, api):
     expect(ui.main).to_be_focused()
 
 
-def dead_in_place(ui, api):
+def test_dead_letters_in_the_source_queue(ui, api):
     """More letters than are grouped, and letters without a way back."""
     api("PUT", "queues/mail", {})
     api.send("queues/mail", [f"mail {n}" for n in range(1010)])
@@ -284,7 +283,7 @@ def dead_in_place(ui, api):
     transfers(ui, "Redrive", "Skipped: 1.")
 
 
-def topics(ui, api):
+def test_topics(ui, api):
     ui.go("topics", "Topics")
     ui.open("New topic", {"Name": "news"})
     ui.does("Create", "news is ready")
@@ -312,20 +311,19 @@ def topics(ui, api):
     ui.fill({"Routing key": "weather", "Attributes": ""})
     ui.press("Try")
     ui.sees("does not match", "No subscription that you may see")
-    COUNTS["actions"] += 2
     ui.fill({"Pattern of routing keys": "a..b"})
     ui.refused("Try", "A value is not allowed.")
     ui.tab("Settings")
     ui.open("Change settings", {"Retention (seconds)": 86_400})
     ui.does("Save", "Saved.")
-    want(api("GET", "topics/news")["config"]["retention_seconds"] == 86_400, "the retention is as before")
+    assert api("GET", "topics/news")["config"]["retention_seconds"] == 86_400, "the retention is as before"
     ui.audit("topic-settings")
     ui.go("topics", "Topics")
     ui.sees("news")
     ui.audit("topics")
 
 
-def subscriptions(ui, api):
+def test_subscriptions(ui, api):
     sports = "topics/news/subscriptions/sports"
     api.kill(sports, 1, "offside")
     api.holds(sports, dead=1)
@@ -363,7 +361,7 @@ def subscriptions(ui, api):
     ui.does("Delete", "sports is deleted.")
     ui.at("news")
     ui.go("topics/news/subscriptions/sports", "sports")
-    ui.refusal("There is no such subscription.")
+    ui.sees_error("There is no such subscription.")
 
     api("PUT", "topics/old", {})
     api("PUT", "topics/old/subscriptions/all", {})
@@ -375,10 +373,10 @@ def subscriptions(ui, api):
     ui.does("Delete", "old is deleted.")
     ui.at("Topics")
     ui.go("topics/old", "old")
-    ui.refusal("There is no such topic.")
+    ui.sees_error("There is no such topic.")
 
 
-def long_names(ui, api):
+def test_long_names_and_bodies(ui, api):
     name = "w" * 128
     api("PUT", f"queues/{name}", {})
     api.send(f"queues/{name}", ["x" * 200_000, ""])
@@ -398,10 +396,3 @@ def long_names(ui, api):
     ui.open("[" * 200)
     ui.sees("Only the start is shown.")
     ui.leave()
-    COUNTS["hostile texts"] += 2
-
-
-SCENES = [
-    make_a_queue, send, look, consumers, move_and_delete, pause, dead_letters, dead_in_place, topics, subscriptions,
-    long_names,
-]

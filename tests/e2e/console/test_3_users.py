@@ -1,58 +1,18 @@
-"""Scenes of tests/console.py: signing in, rights, users, keys and sessions."""
+"""Users, permissions, API keys and sessions."""
 
 import http.server
 import threading
 
-from console_kit import AUDIT, COUNTS, PHRASE, PORT, Api, expect, until, want
+from playwright.sync_api import expect
+
+from harness import PASSWORD
+
+from .helpers import Api, until
 
 
-def first_user(ui):
-    ui.go("", "Sign in")
-    ui.audit("sign-in")
-    # That axe finds nothing means something only if it can find something.
-    ui.page.evaluate("document.body.append(document.createElement('button'))")
-    want("button-name" in str(ui.page.evaluate(AUDIT)), "axe does not see a button without a name")
-    ui.page.evaluate("document.body.lastChild.remove()")
-    ui.sign_in("alice")
-    ui.refusal("The user name or the password is wrong.")
-    ui.press("Create an account")
-    ui.at("Create an account")
-    ui.fill({"User name": "alice", "Password": "short"})
-    ui.refused("Create an account", "A value is not allowed.")
-    ui.audit("register")
-    ui.fill({"Password": PHRASE})
-    ui.page.keyboard.press("Enter")
-    ui.at("Overview")
-    COUNTS["actions"] += 1
-    expect(ui.page.locator(".connection")).to_have_text("Live")
-    ui.sees("Nothing needs attention")
-    ui.audit("overview-empty")
-    for address, title, text in (("queues", "Queues", "No queues yet"), ("topics", "Topics", "No topics yet"),
-                                 ("dead", "Dead letters", "No dead letters"),
-                                 ("people/keys", "People and keys", "No API keys"),
-                                 ("elsewhere", "No such page", "Nothing is at this address")):
-        ui.go(address, title)
-        ui.sees(text)
-        ui.audit(f"{address.split('/')[-1]}-empty")
-
-
-def keyboard(ui):
-    """From the top of the page to a dialog and back, without the mouse."""
-    ui.go("queues")
-    ui.page.reload()
-    ui.at("Queues")
-    for key, focused in (("Tab", "Skip to the content"), ("Enter", None), ("Tab", "New queue")):
-        ui.page.keyboard.press(key)
-        expect(ui.button(focused) if focused else ui.main).to_be_focused()
-    ui.page.keyboard.press("Enter")
-    expect(ui.dialog.get_by_label("Name", exact=True)).to_be_focused()
-    ui.page.keyboard.press("Escape")
-    expect(ui.page.get_by_role("button", name="New queue")).to_be_focused()
-
-
-def users(ui, api):
+def test_users(ui, api):
     ui.go("people", "People and keys")
-    ui.open("New user", {"User name": "alice", "Password": PHRASE})
+    ui.open("New user", {"User name": "alice", "Password": PASSWORD})
     ui.refused("Create", "This name is taken.")
     ui.fill({"User name": "bob"})
     ui.does("Create", "bob can sign in now.")
@@ -88,19 +48,11 @@ def users(ui, api):
     until("bob has the queue", lambda: api("GET", "queues/carols")["owner"] == "bob")
     ui.at("People and keys")
     ui.go("people/users/carol", "carol")
-    ui.refusal("There is no such user.")
+    ui.sees_error("There is no such user.")
     ui.go("people/users/me", "alice")
 
 
-def too_fast(ui, api):
-    """A page needs several requests at once, which this user's quota does not allow."""
-    hasty = Api(api.node, "hasty", register=True)
-    ui.enter(hasty)
-    api("PATCH", "users/hasty", {"quotas": {"requests_per_second": 1}})
-    ui.refusal("Too many attempts.")
-
-
-def grants(ui, api):
+def test_grants(ui, api):
     ui.go("queues/orders/access", "orders")
     ui.open("Grant rights", {"User name": "nobody"})
     ui.refused("Save", "Select at least one right.")
@@ -114,7 +66,7 @@ def grants(ui, api):
     ui.does("Save", "Saved.")
     expect(ui.row("bob")).to_contain_text("Browse")
     rights = api("GET", "queues/orders/grants")["items"][0]["rights"]
-    want(sorted(rights) == ["browse", "send"], f"bob may {rights}")
+    assert sorted(rights) == ["browse", "send"], f"bob may {rights}"
     ui.audit("queue-access")
     ui.go("topics/news/access", "news")
     ui.open("Grant rights", {"User name": "*"})
@@ -123,8 +75,9 @@ def grants(ui, api):
     ui.sees("Every user")
 
 
-def guest(ui, bob, api):
+def test_user_with_limited_rights(ui, open_tab, api):
     """Bob is offered only what he may do, and is told when that changes."""
+    bob = open_tab()
     bob.go("queues/orders/messages", "Sign in")
     bob.sign_in("bob")
     bob.at("orders")
@@ -143,7 +96,7 @@ def guest(ui, bob, api):
     bob.sees("of 5,000")
     bob.offers_not("Users", "Change role", "Change quotas")
     bob.go("people/users/alice", "alice")
-    bob.refusal("You lack the right")
+    bob.sees_error("You lack the right")
     bob.go("queues", "Queues")
     expect(bob.rows()).to_have_count(2)
     api("PATCH", "users/bob", {"quotas": {"queues": 1}})
@@ -159,19 +112,19 @@ def guest(ui, bob, api):
     ui.does("Revoke", "The rights are revoked.")
     bob.refused("Send", "You lack the right")
     bob.leave("Cancel")
-    bob.refusal("You lack the right")
+    bob.sees_error("You lack the right")
 
     bob.go("people/account", "People and keys")
     bob.open("Change password", {"Current password": "not the password", "New password": "a new long phrase"})
     bob.refused("Save", "password")
-    bob.fill({"Current password": PHRASE})
+    bob.fill({"Current password": PASSWORD})
     bob.does("Save", "Saved.")
     api("PATCH", "users/bob", {"disabled": True})
     bob.at("Sign in")
-    bob.refusal("Your session has ended.")
+    bob.sees_error("Your session has ended.")
 
 
-def credentials(ui, api):
+def test_api_keys_and_sessions(ui, api):
     ui.go("people/keys", "People and keys")
     ui.open("New key", {"Name": "till 1", "Valid for (days)": 30})
     ui.refused("Create", "Select either some rights")
@@ -185,15 +138,15 @@ def credentials(ui, api):
     ui.sees("Copied.")
     ui.audit("key-secret")
     ui.leave("Done")
-    want(api.status("queues/orders", secret) == 200, "the key does not work")
-    want(api.status("queues/orders/messages", secret) == 403, "the key may do more than was ticked")
+    assert api.status("queues/orders", secret) == 200, "the key does not work"
+    assert api.status("queues/orders/messages", secret) == 403, "the key may do more than was ticked"
     ui.sees("till 1")
     ui.audit("keys")
     ui.open("Revoke: till 1")
     ui.does("Revoke", "The key is revoked.")
     until("the key is refused", lambda: api.status("queues/orders", secret) == 401)
 
-    other = api("POST", "sessions", {"username": "alice", "password": PHRASE})
+    other = api("POST", "sessions", {"username": "alice", "password": PASSWORD})
     ui.tab("Sessions")
     ui.sees("This session")
     ui.audit("sessions")
@@ -226,28 +179,18 @@ ATTEMPTS = """async (origin) => {
 }"""
 
 
-def foreign_page(ui, api):
-    want(ui.context.cookies() == [], "the console has set a cookie")
-    want("tts_" not in ui.page.evaluate("JSON.stringify(localStorage)"), "the token outlives the tab")
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", PORT + 79), Foreign)
+def test_another_site_cannot_use_the_session(ui, api):
+    assert ui.context.cookies() == [], "the console has set a cookie"
+    assert "tts_" not in ui.page.evaluate("JSON.stringify(localStorage)"), "the token outlives the tab"
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Foreign)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     page = ui.context.new_page()
-    page.goto(f"http://localhost:{PORT + 79}/")
+    page.goto(f"http://localhost:{server.server_port}/")
     found = page.evaluate(ATTEMPTS, ui.origin)
-    want(found == {"read": False, "stored": 0}, f"a foreign page got {found}")
-    want(page.frames[1].locator("#console").count() == 0, "a foreign page can frame the console")
+    assert found == {"read": False, "stored": 0}, f"a foreign page got {found}"
+    assert page.frames[1].locator("#console").count() == 0, "a foreign page can frame the console"
     bodies = [it.get("body") for it in api("GET", "queues/orders/messages?include=body")["items"]]
-    want(bodies and "forged" not in bodies, f"the queue has {bodies}")
-    COUNTS["attempts of a foreign page"] += 4
+    assert bodies and "forged" not in bodies, f"the queue has {bodies}"
     page.close()
     server.shutdown()
     server.server_close()
-
-
-def sign_out(ui, api):
-    token = ui.page.evaluate("sessionStorage.getItem('tertulia.token')")
-    ui.press("Sign out")
-    ui.at("Sign in")
-    want(ui.page.evaluate("sessionStorage.length") == 0, "the tab keeps the token")
-    until("the session is refused", lambda: api.status("users/me", token) == 401)
-    COUNTS["actions"] += 1

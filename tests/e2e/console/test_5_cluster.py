@@ -1,131 +1,43 @@
-#!/usr/bin/env python3
-"""Clicks through the console against three real nodes, one of which is killed.
+"""Cluster changes, node failures and a long list of queues. Load times are printed, not checked."""
 
-    tests/console.py path/to/tertulia [--pictures DIR] [--from-disk] [--queues N]
-
-Each page, action and refusal; axe on each view, light and dark; no error in the browser and no request to another
-host. Times are printed, not judged. --from-disk takes the console's files from the sources instead of the binary.
-Ports: CONSOLE_PORT, or 18420, and those up to 79 above.
-
-Needs a Chromium (Debian: `chromium`), npm, and `playwright` from PyPI.
-"""
-
-import argparse
-import concurrent.futures
-import gzip
-import json
 import re
 import signal
 import statistics
-import sys
 import time
-from pathlib import Path
 
-import catalog
-import console_people as people
-import console_queues
-import console_refusals as refusals
-from console_kit import COUNTS, FILES, POLICY, ROOT, WIDE, Api, Cluster, Differs, Ui
-from console_kit import expect, install_axe, joined, until, want
-from playwright.sync_api import Error, sync_playwright
-from swagger_ui import CHROMIUM, FLAGS
+import pytest
+from playwright.sync_api import expect
 
-BYTES_MAX = 150_000
+from harness import PASSWORD, ROOT, run_concurrently
+
+from .helpers import FILES, WIDE, Api, until
+
 WORKERS = 16
-# Loads of a page for each figure of the first view.
-LOADS = 9
-COUNTED = [
-    "texts", "views", "runs of axe", "actions", "refusals", "kinds of refusal", "things not offered",
-    "hostile texts", "attempts of a foreign page", "concerns",
-]
-
-
-def check_texts():
-    """Each key has both languages with the same places, and is used. The type check finds keys that are missing."""
-    string = r'''(?:"[^"]*"|'[^']*')'''
-    text = rf"({string}(?:\s*\+\s*{string})*)"
-    source = "".join(file.read_text() for file in FILES.glob("*.js") if not file.name.startswith("texts-"))
-    tables = "".join(file.read_text() for file in FILES.glob("texts-*.js"))
-    entries = re.findall(rf'^  "?([\w.-]+)"?: \[\s*{text},\s*{text},?\s*\],$', tables, re.M)
-    keys = {key for key, _, _ in entries}
-    want(len(keys) == len(re.findall(r"^  \S+: ", tables, re.M)), "a key is there twice, or lacks a language")
-    # A key may also be put together, of a word of the console or of the API.
-    api = (ROOT / "openapi/tertulia.json").read_text()
-    words = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
-    for key, english, spanish in entries:
-        places = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
-        want(places[0] == places[1] and english.count("|") == spanish.count("|"), f"{key}: the languages differ")
-        head, _, tail = key.partition(".")
-        by_tail = tail in words and (f"`{head}.${{" in source or f'named("{head}"' in source)
-        by_head = head in words and (f"}}.{tail}`" in source or (not tail and "t(kind)" in source))
-        want(f'"{key}"' in source or by_tail or by_head, f"{key}: nothing uses this text")
-    COUNTS["texts"] = len(keys)
-
-
-def check_files():
-    files = [file for file in FILES.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
-    size = sum(len(gzip.compress(file.read_bytes())) for file in files)
-    want(size < BYTES_MAX, f"the console has {size} bytes compressed")
-    for file in files:
-        name, lines = file.relative_to(FILES).as_posix(), file.read_text().splitlines()
-        want(name.startswith("vendor/") or (len(lines) < 500 and max(map(len, lines)) <= 120), f"{name} is too long")
-    print(f"  {len(files)} files, {sum(file.stat().st_size for file in files):,} bytes, {size:,} compressed")
-
-
-def spanish(ui, api):
-    """A Spanish browser gets Spanish, whose longer words fit too. The switches outlive a reload."""
-    ui.go("", "Iniciar sesión")
-    ui.enter(api, title="Resumen")
-    ui.sees("Con más mensajes en espera")
-    ui.audit("es-overview")
-    for address, title, text in (
-            ("queues", "Colas", "orders"), ("queues/orders/messages", "orders", "Mirar no cambia nada"),
-            ("queues/failed/dead", "failed", "Reenviar todos"), ("cluster", "Clúster", "Tareas de fondo")):
-        ui.go(address, title)
-        ui.sees(text)
-        ui.audit(f"es-{address.split('/')[-1]}")
-    ui.go("queues/nowhere", "nowhere")
-    ui.refusal("Esa cola no existe.")
-    ui.page.get_by_label("Colores").select_option("dark")
-    ui.page.get_by_label("Idioma").select_option("en")
-    ui.page.reload()
-    ui.refusal("There is no such queue.")
-    expect(ui.page.locator("html")).to_have_attribute("lang", "en")
-    expect(ui.page.locator("html")).to_have_css("color-scheme", "dark")
-
-
-def ailments(ui, api):
-    """Wrong clocks, damage and old messages take long to make. Here the page is only told of them."""
-    cluster = api("GET", "cluster")
-    faults = ({"disk": "full", "damaged": True}, {"disk": "low", "clock_ahead_seconds": 90_000},
-              {"state": "suspect", "streams_to_copy": 12, "clock_ahead_seconds": -600})
-    cluster["members"] = [member | fault for member, fault in zip(cluster["members"], faults)]
-    page = api("GET", "backlogs")
-    waiting = page["items"][0] | {"ready": 9, "dead": 0, "dead_letters": 0, "oldest_age_seconds": 4000, "leased": 0,
-                                  "paused": False, "receivers_waiting": 0, "out_per_second": 0}
-    page["items"] = [waiting | {"name": "idle"}, waiting | {"name": "slow", "leased": 1}]
-    events = f"event: cluster\ndata: {json.dumps(cluster)}\n\n"
-    ui.page.route("**/v1/events", lambda route: route.fulfill(body=events, content_type="text/event-stream"))
-    ui.page.route("**/v1/backlogs?sort=oldest_age*", lambda route: route.fulfill(json=page))
-    ui.enter(api)
-    texts = ("is full", "damaged data", "nearly full", "1\u00a0d\u00a01\u00a0h ahead", "10\u00a0min behind",
-             "answers only at times", "12 queues and topics to copy",
-             "Nobody receives from “idle”", "“slow” falls behind")
-    ui.sees(*texts)
-    expect(ui.main.locator(".concerns li").first).to_have_class("bad")
-    COUNTS["concerns"] += len(texts)
-    ui.audit("overview-ailing")
+# The problems of the API for which the console has no sentence of its own, and why it does not meet them.
+NEVER_MET = {
+    "not-found": "paths are checked against the OpenAPI document",
+    "method-not-allowed": "methods are checked against the OpenAPI document",
+    "unsupported-media-type": "every body is JSON",
+    "body-timeout": "the page gives up after 30 s, the node after 60",
+    "lease-lost": "the console takes no lease",
+    "receipt-invalid": "the console takes no lease",
+    "in-flight-limit": "the console takes no lease",
+    "idempotency-mismatch": "the console sends no idempotency key",
+    "unroutable": "a publish does not ask for a subscription",
+    "not-ready": "only /readyz says it",
+    "not-a-member": "only /readyz says it",
+}
 
 
 def order(ui, name, node):
     """Opens the dialog of an order, and waits for the node to tell what it would do."""
-    def is_told():
+    def has_preview():
         ui.open(f"{name}: 127.0.0.1:{node.port}")
         told = ui.dialog.get_by_text("What this will do")
         # For a moment after a start or a death, the node may not be sure who answers.
         is_possible = ui.ends_with(told.or_(ui.dialog.get_by_text("This is not possible now."))) and told.count()
         return is_possible or ui.leave("Cancel")
-    until(name, is_told)
+    until(name, has_preview)
 
 
 def settles(api, members):
@@ -135,12 +47,28 @@ def settles(api, members):
     until(f"the cluster has {members} members", is_settled)
 
 
-def grow(ui, api, cluster):
+def check_concurrent_changes(ui, api, frozen):
+    """A change waits for a frozen node, and a rest has to wait for that change."""
+    members = api("GET", "cluster")["members"]
+    node = next(it["node"] for it in members if it["address"].endswith(f":{frozen.port}"))
+    frozen.process.send_signal(signal.SIGSTOP)
+    try:
+        api("POST", "cluster/layout/changes", {"kind": "weights", "node": node, "weight": 3})
+        ui.sees("A change is under way", "parts are copied", "does not answer")
+        ui.audit("cluster-change")
+        ui.open(f"Rest: 127.0.0.1:{frozen.port}")
+        ui.sees_error("Another change of the cluster has to end first.")
+        ui.leave("Cancel")
+    finally:
+        frozen.process.send_signal(signal.SIGCONT)
+
+
+def test_add_a_node(ui, api, cluster):
     ui.go("cluster", "Cluster")
     ui.sees("Background work", "rack-3")
     ui.audit("cluster")
     settles(api, 3)
-    fourth = cluster.add()
+    fourth = cluster.spawn_extra_node(CLUSTER__ZONE="rack-1")
     order(ui, "Join", fourth)
     ui.audit("cluster-join")
     ui.does("Join", "The c")
@@ -149,13 +77,13 @@ def grow(ui, api, cluster):
     ui.dialog.get_by_label("Weight").select_option("2")
     ui.does("Set weight", "The c")
     settles(api, 4)
-    want(sorted(it["weight"] for it in api("GET", "cluster/layout")["members"]) == [1, 1, 1, 2], "no weight is 2")
-    refusals.two_orders(ui, api, fourth)
+    assert sorted(it["weight"] for it in api("GET", "cluster/layout")["members"]) == [1, 1, 1, 2], "no weight is 2"
+    check_concurrent_changes(ui, api, fourth)
     settles(api, 4)
     expect(ui.main.get_by_text("A change is under way")).to_have_count(0)
 
 
-def give_up(ui, api, cluster):
+def test_remove_a_node_with_data_loss(ui, api, cluster):
     """The fourth node is lost with the only copy of a queue: it is removed only if the loss is accepted."""
     fourth, names = cluster.nodes[3], (f"queues/single-{n}" for n in range(1000))
     node = next(it["node"] for it in api("GET", "cluster")["members"] if it["address"].endswith(f":{fourth.port}"))
@@ -170,7 +98,6 @@ def give_up(ui, api, cluster):
     fourth.kill()
     ui.open(f"Rest: 127.0.0.1:{fourth.port}")
     ui.sees("This is not possible now.")
-    COUNTS["refusals"] += 1
     ui.leave("Cancel")
     ui.open(f"Remove: 127.0.0.1:{fourth.port}")
     ui.sees("Messages may be lost for good.")
@@ -182,9 +109,9 @@ def give_up(ui, api, cluster):
     api("DELETE", f"{single}?messages=discard")
 
 
-def a_node_dies(ui, third, api, cluster):
+def test_a_node_dies_and_returns(ui, open_tab, api, cluster):
     """The page of the dead node says that it is not live, and comes back by itself; the others name the node."""
-    node = cluster.nodes[2]
+    node, third = cluster.nodes[2], open_tab(2)
     third.enter(api)
     expect(third.page.locator(".connection")).to_have_text("Live")
     ui.go("", "Overview")
@@ -192,22 +119,20 @@ def a_node_dies(ui, third, api, cluster):
     third.sees("This page is not live")
     third.audit("not-live")
     ui.sees(f"Node 127.0.0.1:{node.port} does not answer")
-    COUNTS["concerns"] += 1
     ui.audit("overview-node-down")
     third.go("queues", "Queues")
-    third.refusal("The node does not answer.")
+    third.sees_error("The node does not answer.")
     ui.go("queues/orders", "orders")
     ui.open("Send message", {"Body": "with two of three"})
     ui.does("Send", "The message is stored.")
-    node.start()
+    node.spawn()
     expect(third.page.locator(".connection")).to_have_text("Live")
     third.sees("orders")
-    third.close()
     ui.go("cluster", "Cluster")
     expect(ui.row(f":{node.port}").first).to_contain_text("Alive")
 
 
-def replace_it(ui, api, cluster):
+def test_replace_a_node(ui, api, cluster):
     lost = cluster.nodes[2]
     lost.kill()
     ui.go("cluster", "Cluster")
@@ -216,7 +141,7 @@ def replace_it(ui, api, cluster):
     ui.does("Rest", "The c")
     ui.sees("Resting")
     settles(api, 3)
-    newcomer = cluster.add()
+    newcomer = cluster.spawn_extra_node(CLUSTER__ZONE="rack-2")
     expect(ui.row(f":{newcomer.port}").first).to_contain_text("No member")
     ui.audit("cluster-node-down")
     order(ui, "Replace", lost)
@@ -227,23 +152,13 @@ def replace_it(ui, api, cluster):
     expect(ui.row(f":{lost.port}")).to_have_count(0)
 
 
-def drain(ui, api, cluster):
-    last = cluster.nodes[-1]
-    ui.enter(api, "cluster", "Cluster")
-    order(ui, "Drain", last)
-    ui.does("Drain", "The change has begun.")
-    settles(api, 2)
-    expect(ui.button(f"Drain: 127.0.0.1:{last.port}")).to_have_count(0)
-    ui.audit("cluster-drained")
-
-
-def no_majority(ui, api, cluster):
-    """Of the two nodes that are left, one dies."""
-    ui.enter(api, "queues/orders/messages", "orders")
-    ui.open("Send message", {"Body": "with one of two"})
-    cluster.nodes[1].kill()
-    ui.refused("Send", "Too few nodes answer.")
-    ui.audit("no-majority")
+def test_sign_out(ui, api):
+    token = ui.page.evaluate("sessionStorage.getItem('tertulia.token')")
+    ui.press("Sign out")
+    ui.at("Sign in")
+    assert ui.page.evaluate("sessionStorage.length") == 0, "the tab keeps the token"
+    until("the session is refused", lambda: api.status("users/me", token) == 401)
+    ui.keep_open = False
 
 
 FIRST_VIEW = """window.firstView = new Promise((seen) => new MutationObserver((_, observer) => {
@@ -253,7 +168,7 @@ FIRST_VIEW = """window.firstView = new Promise((seen) => new MutationObserver((_
 }).observe(document, { childList: true, subtree: true }));"""
 
 
-def first_views(ui, token):
+def print_load_times(ui, token, loads):
     """Prints the time from the start of a load to the frame with the table's rows."""
     # A tab that is not watched: reporting each request to this script takes the browser longer than the request.
     context = ui.context.browser.new_context(ignore_https_errors=True, viewport=WIDE)
@@ -262,7 +177,7 @@ def first_views(ui, token):
     session = context.new_cdp_session(page)
     # The cases take turns, so that a busy moment of the machine does not fall on one of them.
     cases = {(address, cache): [] for address in ("overview", "queues") for cache in ("empty", "filled")}
-    for (address, cache), times in list(cases.items()) * LOADS:
+    for (address, cache), times in list(cases.items()) * loads:
         page.goto("about:blank")
         if cache == "empty":
             session.send("Network.clearBrowserCache")
@@ -276,118 +191,94 @@ def first_views(ui, token):
     context.close()
 
 
-def many_queues(ui, api, count):
+@pytest.mark.timeout(900)
+def test_many_queues(tab, api, pytestconfig):
+    count = pytestconfig.option.console_queues
     owner, began = Api(api.node, "many", register=True), time.monotonic()
 
     def for_each(method, path, body):
         def work(worker):
-            client = catalog.Client(api.node, owner.token)
+            client = api.node.client(owner.name, keep_alive=True, timeout=60)
             for n in range(worker, count, WORKERS):
-                until(f"{method} {path}", lambda: client.call(method, f"/v1/queues/tenant-{n:05}{path}", body)[0] < 300)
-        with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
-            list(pool.map(work, range(WORKERS)))
+                until(f"{method} {path}", lambda: client.request(method, f"/v1/queues/tenant-{n:05}{path}", body).status < 300)
+        run_concurrently(WORKERS, work)
     for_each("PUT", "", {})
     print(f"  {count:,} queues are made in {time.monotonic() - began:.0f} s")
     last = f"tenant-{count - 1:05}"
     owner.send(f"queues/{last}", ["deep"] * 7)
-    ui.enter(owner, "queues", "Queues")
-    ui.sees(f"1–50 of {count:,}")
-    ui.press("Next")
-    ui.sees("tenant-00050", f"51–100 of {count:,}")
-    ui.press("Ready")
-    expect(ui.rows().first).to_contain_text(last)
-    ui.audit("queues-many")
-    ui.fill({"Search queues": "t-0004"})
-    expect(ui.rows()).to_have_count(10)
-    ui.fill({"Search queues": "no such <name>"})
-    ui.sees("Nothing found")
-    ui.page.goto("about:blank")
+    tab.enter(owner, "queues", "Queues")
+    tab.sees(f"1–50 of {count:,}")
+    tab.press("Next")
+    tab.sees("tenant-00050", f"51–100 of {count:,}")
+    tab.press("Ready")
+    expect(tab.rows().first).to_contain_text(last)
+    tab.audit("queues-many")
+    tab.fill({"Search queues": "t-0004"})
+    expect(tab.rows()).to_have_count(10)
+    tab.fill({"Search queues": "no such <name>"})
+    tab.sees("Nothing found")
+    tab.page.goto("about:blank")
     # The first view is measured where it takes longest: with messages in every queue.
     for_each("POST", "/messages", {"messages": [{"body": "shallow"}]})
     owner.send("queues/tenant-00059", ["deepest, and not among the oldest"] * 8)
-    ui.go("", "Overview")
-    expect(ui.rows().first).to_contain_text("tenant-00059")
-    ui.page.goto("about:blank")
-    first_views(ui, owner.token)
+    tab.go("", "Overview")
+    expect(tab.rows().first).to_contain_text("tenant-00059")
+    tab.page.goto("about:blank")
+    print_load_times(tab, owner.token, pytestconfig.option.console_loads)
 
 
-def scene(run, ui, *more):
-    began = time.monotonic()
-    try:
-        run(ui, *more)
-        ui.check()
-    except (Differs, Error, AssertionError):
-        print(f"{run.__name__} failed at {ui.page.url}: {ui.faults}", file=sys.stderr)
-        if not ui.page.is_closed():
-            print(ui.page.locator("body").inner_text()[-3000:], file=sys.stderr)
-        raise
-    print(f"  {run.__name__.replace('_', ' '):<18} {time.monotonic() - began:5.1f} s", flush=True)
+def test_drain_a_node(tab, api, cluster):
+    last = cluster.nodes[-1]
+    tab.enter(api, "cluster", "Cluster")
+    order(tab, "Drain", last)
+    tab.does("Drain", "The change has begun.")
+    settles(api, 2)
+    expect(tab.button(f"Drain: 127.0.0.1:{last.port}")).to_have_count(0)
+    tab.audit("cluster-drained")
 
 
-def walk(browser, cluster, options, axe):
-    def tab(at=0, **more):
-        return Ui(browser, cluster.nodes[at], options, axe, **more)
-
-    def apart(run, other, *more):
-        scene(run, other, *more)
-        other.close()
-
-    ui = tab()
-    policy = ui.page.goto(f"{ui.origin}/").headers.get("content-security-policy")
-    want(policy == POLICY, f"the policy is {policy}")
-    # The modules are served as one, in which a name of one would hide a global from another.
-    names = re.findall(r"^(?:export )?(?:const|let|class|(?:async )?function) (\w+)", joined("MODULES"), re.M)
-    hidden = ui.page.evaluate("names => names.filter((name) => Object.hasOwn(window, name))", names)
-    want(names and not hidden, f"these names hide globals: {hidden}")
-    scene(people.first_user, ui)
-    scene(people.keyboard, ui)
-    api = Api(cluster.nodes[0], "alice")
-    for run in (*console_queues.SCENES, people.users, people.grants):
-        scene(run, ui, api)
-    bob = tab()
-    scene(people.guest, ui, bob, api)
-    bob.close()
-    scene(people.credentials, ui, api)
-    for run in (people.foreign_page, refusals.stale_messages, refusals.stale_subscription, refusals.stale_credentials):
-        scene(run, ui, api)
-    apart(refusals.stale_role, tab(), api)
-    apart(refusals.bad_proxy, tab(), api)
-    apart(spanish, tab(1, locale="es-ES"), api)
-    apart(ailments, tab(), api)
-    apart(people.too_fast, tab(), api)
-    scene(grow, ui, api, cluster)
-    scene(give_up, ui, api, cluster)
-    scene(a_node_dies, ui, tab(2), api, cluster)
-    scene(replace_it, ui, api, cluster)
-    apart(people.sign_out, ui, api)
-    apart(many_queues, tab(), api, options.queues)
-    apart(drain, tab(), api, cluster)
-    apart(no_majority, tab(), api, cluster)
-    apart(refusals.restarts, tab(), api, cluster)
-    refusals.check_all_were_met()
+def test_no_majority(tab, api, cluster):
+    """Of the two nodes that are left, one dies."""
+    tab.enter(api, "queues/orders/messages", "orders")
+    tab.open("Send message", {"Body": "with one of two"})
+    cluster.nodes[1].kill()
+    tab.refused("Send", "Too few nodes answer.")
+    tab.audit("no-majority")
 
 
-def main():
-    parse = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parse.add_argument("binary")
-    parse.add_argument("--pictures", type=Path)
-    parse.add_argument("--from-disk", action="store_true")
-    parse.add_argument("--queues", type=int, default=10_000, help="100 to 10,000")
-    options = parse.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    try:
-        check_texts()
-        check_files()
-        axe = install_axe()
-        with Cluster(options.binary) as cluster, sync_playwright() as playwright:
-            browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
-            walk(browser, cluster, options, axe)
-            browser.close()
-        want(all(COUNTS[name] for name in COUNTED), f"something was not tried: {COUNTS}")
-    except (Differs, Error, AssertionError) as error:
-        sys.exit(f"console: {error}")
-    print("console: " + ", ".join(f"{COUNTS[name]} {name}" for name in COUNTED))
+def test_restart_with_full_disks_and_closed_registration(tab, api, cluster):
+    """Both nodes start again, first one alone. Their disks are full, and registration is closed."""
+    first, second = cluster.nodes[:2]
+    tab.enter(api)
+    for node in (first, second):
+        node.kill()
+        node.settings |= {"AUTH__REGISTRATION": "closed", "STORE__RESERVE_BYTES": 1 << 50}
+    first.spawn()
+    until("the node listens", lambda: first.status("/livez") == 200)
+    tab.go("topics", "Topics")
+    tab.sees_error("The node is starting.")
+    second.spawn()
+    until("the nodes are ready", lambda: first.status("/readyz") == second.status("/readyz") == 200)
+    tab.go("", "Overview")
+    tab.sees(*(f"127.0.0.1:{node.port} is full" for node in (first, second)))
+    tab.go("topics", "Topics")
+    tab.open("New topic", {"Name": "more"})
+    tab.refused("Create", "the disks of too many nodes are full")
+    tab.audit("disk-full")
+    tab.leave("Cancel")
+    tab.press("Sign out")
+    tab.press("Create an account")
+    tab.at("Create an account")
+    tab.fill({"User name": "stranger", "Password": PASSWORD})
+    tab.refused("Create an account", "Only administrators create users here.")
 
 
-if __name__ == "__main__":
-    main()
+def test_every_error_message_was_displayed(seen_errors):
+    """Each problem of the API has a sentence that a test has seen, or a reason why the console never meets it."""
+    sentences = dict(re.findall(r'"problem\.([\w-]+)": \[\s*"(.*?)"', (FILES / "texts-common.js").read_text()))
+    codes = set(re.findall(r'^    [A-Z_]+ = "([\w-]+)"', (ROOT / "src/api/codes.rs").read_text(), re.M))
+    unsaid = codes - sentences.keys()
+    assert unsaid == NEVER_MET.keys(), f"a sentence or a reason is missing or stale: {unsaid ^ NEVER_MET.keys()}"
+    unmet = [code for code, sentence in sentences.items() if not any(sentence in seen for seen in seen_errors)]
+    assert not unmet, f"no test has displayed these errors: {unmet}"
+    assert sentences

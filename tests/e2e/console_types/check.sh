@@ -1,16 +1,15 @@
 #!/usr/bin/env bash
-# Checks the console against the OpenAPI document: a wrong path, parameter or field fails. Needs npm.
+# Checks the console against the OpenAPI document: a wrong path, parameter or field fails.
+# Needs the npm packages that `tests/e2e/run.sh --install-only` installs.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
-tools=target/console-types
-npm install --prefix $tools --silent --no-audit --no-fund --no-package-lock --ignore-scripts --prefer-offline \
-  typescript@5.9.3 openapi-typescript@7.13.0 preact@10.29.8
+cd "$(dirname "$0")/../../.."
+tools=target/e2e
 
 # A copy is checked, in which the types of the libraries stand in the place of their minified code.
 work=$tools/console
 rm -rf $work
 mkdir -p $work/vendor
-cp src/api/console/*.js tests/console_types/{tsconfig.json,calls.d.ts,mistakes.js} $work
+cp src/api/console/*.js tests/e2e/console_types/{tsconfig.json,calls.d.ts,mistakes.js} $work
 echo 'export * from "preact";' >$work/vendor/preact.d.ts
 echo 'export * from "preact/hooks";' >$work/vendor/hooks.d.ts
 echo 'export default function htm(this: unknown, markup: TemplateStringsArray, ...values: unknown[]): any;' \

@@ -1,0 +1,46 @@
+"""Checks the console's source files, without a browser."""
+
+import gzip
+import re
+from pathlib import Path
+
+from harness import ROOT
+
+FILES = ROOT / "src/api/console"
+BYTES_MAX = 150_000
+
+
+def test_every_text_is_translated_and_used():
+    """Each key has both languages with the same places, and is used. The type check finds keys that are missing."""
+    string = r'''(?:"[^"]*"|'[^']*')'''
+    text = rf"({string}(?:\s*\+\s*{string})*)"
+    source = "".join(file.read_text() for file in FILES.glob("*.js") if not file.name.startswith("texts-"))
+    tables = "".join(file.read_text() for file in FILES.glob("texts-*.js"))
+    entries = re.findall(rf'^  "?([\w.-]+)"?: \[\s*{text},\s*{text},?\s*\],$', tables, re.M)
+    keys = {key for key, _, _ in entries}
+    assert len(keys) == len(re.findall(r"^  \S+: ", tables, re.M)), "a key is there twice, or lacks a language"
+    # A key may also be put together, of a word of the console or of the API.
+    api = (ROOT / "openapi/tertulia.json").read_text()
+    words = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
+    for key, english, spanish in entries:
+        places = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
+        assert places[0] == places[1] and english.count("|") == spanish.count("|"), f"{key}: the languages differ"
+        head, _, tail = key.partition(".")
+        by_tail = tail in words and (f"`{head}.${{" in source or f'named("{head}"' in source)
+        by_head = head in words and (f"}}.{tail}`" in source or (not tail and "t(kind)" in source))
+        assert f'"{key}"' in source or by_tail or by_head, f"{key}: nothing uses this text"
+    assert keys
+
+
+def test_files_are_small():
+    files = [file for file in FILES.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
+    size = sum(len(gzip.compress(file.read_bytes())) for file in files)
+    assert size < BYTES_MAX, f"the console has {size} bytes compressed"
+    for file in files:
+        name, lines = file.relative_to(FILES).as_posix(), file.read_text().splitlines()
+        assert name.startswith("vendor/") or (len(lines) < 500 and max(map(len, lines)) <= 120), f"{name} is too long"
+    print(f"  {len(files)} files, {sum(file.stat().st_size for file in files):,} bytes, {size:,} compressed")
+
+
+def test_api_calls_match_the_openapi_document(sandbox, node_modules):
+    print(sandbox.check("console-types", [Path(__file__).parent / "console_types/check.sh"], timeout=280))
