@@ -23,7 +23,7 @@ build() { RUSTFLAGS=$1 cargo build --locked --profile dist --target "$host" --ta
 
 build "-Cprofile-generate=$work/runs"
 rm -rf "$work/runs"
-python3 tests/costs.py train "$binary"
+python3 tests/bench/costs.py train "$binary"
 llvm-profdata merge --output "$work/merged.profdata" "$work/runs"
 build "-Cprofile-use=$work/merged.profdata"
 cp "$binary" "$work/tertulia"

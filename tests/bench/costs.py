@@ -1,26 +1,27 @@
 #!/usr/bin/env python3
-"""Measures what a message of 1 KiB costs three nodes on this machine. Nothing is judged.
+"""Measures what a message of 1 KiB costs three nodes on this machine. Nothing is asserted.
 
-    tests/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
+    tests/bench/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
         The loads below, by `tertulia bench`. The binaries take turns; prints medians, and ratios to the first binary.
-    tests/costs.py train BINARY
+    tests/bench/costs.py train BINARY
         The same loads without measuring, for docker/profile-guided.sh.
-    tests/costs.py latency BINARY [--seconds N] [--backlog N]
+    tests/bench/costs.py latency BINARY [--seconds N] [--backlog N]
         Send times at 100 messages a second, while another queue's backlog is checkpointed, repaired, deleted and compacted.
-    tests/costs.py chart BINARY FILE.svg
+    tests/bench/costs.py chart BINARY FILE.svg
         CPU per message with few and many queues, and with a short and a long backlog.
-    tests/costs.py soak BINARY [--minutes N] [--backlog N]
+    tests/bench/costs.py soak BINARY [--minutes N] [--backlog N]
         80 % of the capacity for an hour, while a backlog rises and falls. Prints a line for each sixtieth of the time.
 
-CPU is that of the three nodes together, without the clients. Needs Linux. Ports: those of tests/ailments.py.
+CPU is that of the three nodes together, without the clients. Needs Linux.
 """
 
-import argparse, contextlib, itertools, json, os, signal, statistics, subprocess, tempfile, threading, time
+import argparse, contextlib, itertools, json, os, statistics, subprocess, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import ailments
-from ailments import ask
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from harness import MIB, Sandbox, exit_on_sigterm, run_concurrently
 
 SIZE, QUEUES_PER_USER, CLIENTS = 1024, 10_000, 32
 LOADS = {
@@ -33,77 +34,55 @@ LOADS = {
 }
 
 
-class Cluster:
+@contextlib.contextmanager
+def running_cluster(binary):
     """Three nodes with the user alice and her queue `q`."""
+    with Sandbox(binary) as sandbox:
+        cluster = sandbox.cluster(SHUTDOWN__NOTICE_SECONDS=0).start()
+        cluster.nodes[0].register("alice").expect(201, "PUT", "/v1/queues/q", {})
+        yield cluster
+        # An instrumented binary writes its profile only if it exits cleanly.
+        run_concurrently(len(cluster.nodes), lambda n: cluster.nodes[n].stop(timeout=60))
 
-    def __init__(self, binary):
-        self.binary, self.folder = os.path.realpath(binary), tempfile.TemporaryDirectory()
 
-    def __enter__(self):
-        try:
-            self.nodes = ailments.cluster(self.binary, self.folder.name, SHUTDOWN__NOTICE_SECONDS=0)
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
+def cpu_seconds(cluster):
+    return sum(node.cpu_seconds() for node in cluster.nodes)
 
-    def __exit__(self, *_):
-        # A clean end, at which a program that collects profile data writes them.
-        for process in ailments.STARTED:
-            process.send_signal(signal.SIGTERM)
-        while ailments.STARTED:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                ailments.STARTED[-1].wait(30)
-            ailments.STARTED.pop().kill()
-        self.folder.cleanup()
 
-    def files(self, name):
-        return [Path(f"/proc/{node.process.pid}/{name}").read_text() for node in self.nodes]
+def used(cluster):
+    """Microseconds of CPU, flushes, and KB written by one node, since the start."""
+    flushes = sum(node.metrics()["tertulia_commits_total"] for node in cluster.nodes)
+    # The device's own count: that of a process takes in every page of a group of which one is written.
+    device = os.stat(cluster.sandbox.directory).st_dev
+    sectors = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6]
+    return cpu_seconds(cluster) * 1e6, flushes, int(sectors) * 0.512 / 3
 
-    def fields(self, file, name):
-        return [int(text.split(f"\n{name}:")[1].split()[0]) for text in self.files(file)]
 
-    def cpu_seconds(self):
-        ticks = sum(int(it) for text in self.files("stat") for it in text.rsplit(")")[-1].split()[11:13])
-        return ticks / os.sysconf("SC_CLK_TCK")
+def bench(cluster, flags, seconds, queue="q"):
+    first, endpoints = cluster.nodes[0], [f"--endpoint={node.url}" for node in cluster.nodes]
+    command = [first.binary, "bench", *endpoints, f"--ca={first.ca_file}", f"--queue={queue}", "--json",
+               f"--size={SIZE}", f"--seconds={seconds}", *flags.split()]
+    env = {"TERTULIA_BENCH_TOKEN": cluster.tokens["alice"], "LLVM_PROFILE_FILE": os.devnull}
+    return json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout)
 
-    def used(self):
-        """Microseconds of CPU, flushes, and KB written by one node, since the start."""
-        flushes = sum(node.metrics()["tertulia_commits_total"] for node in self.nodes)
-        # The device's own count: that of a process takes in every page of a group of which one is written.
-        device = os.stat(self.folder.name).st_dev
-        sectors = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6]
-        return self.cpu_seconds() * 1e6, flushes, int(sectors) * 0.512 / 3
 
-    def bench(self, flags, seconds, queue="q"):
-        endpoints = [f"--endpoint=https://localhost:{node.port}" for node in self.nodes]
-        command = [self.binary, "bench", *endpoints, f"--ca={self.nodes[0].data}/ca.pem", f"--queue={queue}", "--json",
-                   f"--size={SIZE}", f"--seconds={seconds}", *flags.split()]
-        env = {"TERTULIA_BENCH_TOKEN": self.nodes[0].alice.removeprefix("Bearer "), "LLVM_PROFILE_FILE": os.devnull}
-        return json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout)
+def for_each(cluster, work, items, clients=CLIENTS):
+    """Runs `work(must, item)` for all items, over so many connections to the nodes in turn."""
+    items, lock = iter(items), threading.Lock()
 
-    def each(self, work, items, clients=CLIENTS):
-        """Runs `work(must, item)` for all items, over so many connections to the nodes in turn."""
-        items, lock = iter(items), threading.Lock()
+    def take():
+        with lock:
+            return next(items, None)
 
-        def take():
-            with lock:
-                return next(items, None)
-
-        def client(n):
-            with contextlib.closing(self.nodes[n % 3].client()) as connection:
-                def must(method, path, body, by=self.nodes[0].alice):
-                    for _ in range(100):
-                        status, answer = ask(connection, method, f"/v1/queues/{path}", body, by)
-                        if status != 503:
-                            break
-                        time.sleep(0.1)
-                    assert status < 300, f"{method} {path}: {status} {answer}"
-                    return answer
-                for item in iter(take, None):
-                    work(must, item)
-        with ThreadPoolExecutor(clients) as pool:
-            list(pool.map(client, range(clients)))
+    def worker(n):
+        node = cluster.nodes[n % 3]
+        with contextlib.closing(node.client(keep_alive=True, retry_interval=0.1)) as client:
+            def must(method, path, body, by="alice"):
+                headers = {"authorization": node.authorization(by)}
+                return client.expect(range(200, 300), method, f"/v1/queues/{path}", body, headers)
+            for item in iter(take, None):
+                work(must, item)
+    run_concurrently(clients, worker)
 
 
 def consume(must, queue, count, wait_seconds=5, **more):
@@ -113,11 +92,11 @@ def consume(must, queue, count, wait_seconds=5, **more):
 
 
 def measure(binary, flags, seconds):
-    with Cluster(binary) as cluster:
-        cluster.bench(flags, 1)
-        before = cluster.used()
-        report = cluster.bench(flags, seconds)
-        cpu, flushes, written = ((now - then) / report["sent"] for now, then in zip(cluster.used(), before))
+    with running_cluster(binary) as cluster:
+        bench(cluster, flags, 1)
+        before = used(cluster)
+        report = bench(cluster, flags, seconds)
+        cpu, flushes, written = ((now - then) / report["sent"] for now, then in zip(used(cluster), before))
     return {"CPU µs": cpu, "flushes": flushes, "KB/node": written, "sent/s": report["sends_per_second"],
             "p50 ms": report["send_p50_ms"], "p99 ms": report["send_p99_ms"]}
 
@@ -135,18 +114,18 @@ def table(options):
 
 def train(options):
     for flags in LOADS.values():
-        with Cluster(options.binary) as cluster:
-            print(f"{flags}: {cluster.bench(flags, 10)['sent']} messages", flush=True)
+        with running_cluster(options.binary) as cluster:
+            print(f"{flags}: {bench(cluster, flags, 10)['sent']} messages", flush=True)
 
 
 def latency(options):
-    with Cluster(options.binary) as cluster:
+    with running_cluster(options.binary) as cluster:
         first, _, third = cluster.nodes
 
         def probe(label, evidence=None):
             """`evidence` names the count of the third node that has to change, or the work has missed the probe."""
             before = work_of(third)
-            report = cluster.bench(LOADS["100-per-second"], options.seconds)
+            report = bench(cluster, LOADS["100-per-second"], options.seconds)
             work = {name: now - before[name] for name, now in work_of(third).items()}
             p50, p99 = report["send_p50_ms"], report["send_p99_ms"]
             print(f"{label:<11} p50 {p50:.1f} ms, p99 {p99:.1f} ms ({p99 / p50:.1f} times), longest {report['send_max_ms']:.0f} ms; "
@@ -155,8 +134,8 @@ def latency(options):
 
         def fill(count, queues=("backlog",)):
             for queue in itertools.islice(itertools.cycle(queues), count // 100):
-                first.send(100, "x" * SIZE, queue)
-        first.must(201, "PUT", "/v1/queues/backlog", {})
+                first.admin.expect(201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": "x" * SIZE}] * 100})
+        first.admin.expect(201, "PUT", "/v1/queues/backlog", {})
         probe("alone")
         fill(10_000)
         probe("checkpoint", "checkpoints")
@@ -164,13 +143,13 @@ def latency(options):
         fill(options.backlog)
         third.start()
         probe("repair", "messages repaired")
-        first.must(204, "DELETE", "/v1/queues/backlog")
+        first.admin.expect(204, "DELETE", "/v1/queues/backlog")
         probe("deletion", "segments freed")
         # A fifth of each segment stays in use. Every checkpoint then moves the payloads of two segments.
         for queue in ("goes", "stays"):
-            first.must(201, "PUT", f"/v1/queues/{queue}", {})
+            first.admin.expect(201, "PUT", f"/v1/queues/{queue}", {})
         fill(options.backlog * 2, ["stays"] + ["goes"] * 4)
-        first.must(204, "DELETE", "/v1/queues/goes")
+        first.admin.expect(204, "DELETE", "/v1/queues/goes")
         probe("thinning", "checkpoints")
         probe("compaction", "segments freed")
 
@@ -190,10 +169,10 @@ def round_trips(cluster, queues, count=8_000):
         must("POST", f"{queue}/messages", {"messages": [{"body": "x" * SIZE}]}, by=by)
         consume(must, queue, 1, by=by)
     turns = itertools.cycle(queues)
-    cluster.each(trip, itertools.islice(turns, count // 4))
-    before = cluster.cpu_seconds()
-    cluster.each(trip, itertools.islice(turns, count))
-    return (cluster.cpu_seconds() - before) * 1e6 / count
+    for_each(cluster, trip, itertools.islice(turns, count // 4))
+    before = cpu_seconds(cluster)
+    for_each(cluster, trip, itertools.islice(turns, count))
+    return (cpu_seconds(cluster) - before) * 1e6 / count
 
 
 def chart(options):
@@ -202,20 +181,22 @@ def chart(options):
     def note(label, cost):
         print(f"{label}: {cost:.0f} µs", flush=True)
         bars.append((label, cost))
-    with Cluster(options.binary) as cluster:
-        one = [("q", cluster.nodes[0].alice)]
+    with running_cluster(options.binary) as cluster:
+        one = [("q", "alice")]
         note("1 queue", round_trips(cluster, one))
-        owners = [cluster.nodes[0].user(f"owner{n}") for n in range(100_000 // QUEUES_PER_USER)]
+        owners = [f"owner{n}" for n in range(100_000 // QUEUES_PER_USER)]
+        for owner in owners:
+            cluster.nodes[0].register(owner)
         queues = [(f"q{n}", owners[n // QUEUES_PER_USER]) for n in range(100_000)]
         for made, count in ((0, 1_000), (1_000, 100_000)):
-            cluster.each(lambda must, it: must("PUT", it[0], {}, by=it[1]), queues[made:count])
+            for_each(cluster, lambda must, it: must("PUT", it[0], {}, by=it[1]), queues[made:count])
             note(f"{count:,} queues, one in use", round_trips(cluster, one))
             note(f"{count:,} queues, used in turn", round_trips(cluster, queues[:count]))
-    with Cluster(options.binary) as cluster:
+    with running_cluster(options.binary) as cluster:
         batch = {"messages": [{"body": "x" * SIZE}] * 100}
         for sent, count in ((0, 1_000), (1_000, 1_000_000)):
-            cluster.each(lambda must, _: must("POST", "q/messages", batch), range((count - sent) // 100), 8)
-            note(f"{count:,} messages waiting", round_trips(cluster, [("q", cluster.nodes[0].alice)]))
+            for_each(cluster, lambda must, _: must("POST", "q/messages", batch), range((count - sent) // 100), 8)
+            note(f"{count:,} messages waiting", round_trips(cluster, [("q", "alice")]))
     scale = 400 / max(cost for _, cost in bars)
     rows = "".join(
         f'<text x="210" y="{64 + 28 * n}" text-anchor="end">{label}</text>'
@@ -230,9 +211,9 @@ def chart(options):
 def soak(options):
     """The backlog rises in the first third of the time, falls in the second, and is gone in the last."""
     step, each_step = options.minutes, options.backlog // 20
-    with Cluster(options.binary) as cluster, ThreadPoolExecutor(1) as beside:
-        cluster.nodes[0].must(201, "PUT", "/v1/queues/backlog", {})
-        fill = lambda: cluster.bench(f"--no-consume --batch 100 --rate {each_step // step}", step, "backlog")
+    with running_cluster(options.binary) as cluster, ThreadPoolExecutor(1) as beside:
+        cluster.nodes[0].admin.expect(201, "PUT", "/v1/queues/backlog", {})
+        fill = lambda: bench(cluster, f"--no-consume --batch 100 --rate {each_step // step}", step, "backlog")
 
         def drain():
             began, batches = time.monotonic(), each_step // 100
@@ -240,19 +221,19 @@ def soak(options):
             def paced(must, n):
                 time.sleep(max(0, began + step * n / batches - time.monotonic()))
                 consume(must, "backlog", 100, wait_seconds=0)
-            cluster.each(paced, range(batches), 4)
+            for_each(cluster, paced, range(batches), 4)
 
         def waiting():
-            return cluster.nodes[0].must(200, "GET", "/v1/queues/backlog")["stats"]["ready"]
+            return cluster.nodes[0].admin.expect(200, "GET", "/v1/queues/backlog")["stats"]["ready"]
         for n in range(60):
             work = beside.submit(fill if n < 20 else drain if waiting() else lambda: None)
             # The backlog's load and the machine's speed change, so a sixth of each step finds the capacity anew.
-            full = cluster.bench(LOADS["end-to-end"], step // 6)
+            full = bench(cluster, LOADS["end-to-end"], step // 6)
             capacity = full["sends_per_second"]
-            report = cluster.bench(LOADS["end-to-end"] + f" --rate {int(0.8 * capacity)}", step - step // 6)
+            report = bench(cluster, LOADS["end-to-end"] + f" --rate {int(0.8 * capacity)}", step - step // 6)
             work.result()
-            disk = max(sum(it.stat().st_blocks for it in Path(node.data).rglob("*")) for node in cluster.nodes) >> 11
-            print(f"{n + 1:2}: {waiting():9,} waiting, {max(cluster.fields('status', 'VmRSS')) >> 10:4} MiB of memory, "
+            disk = max(sum(it.stat().st_blocks for it in node.data_dir.rglob("*")) for node in cluster.nodes) >> 11
+            print(f"{n + 1:2}: {waiting():9,} waiting, {max(node.memory() for node in cluster.nodes) // MIB:4} MiB of memory, "
                   f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s of {capacity:5.0f}, "
                   f"p50 {report['send_p50_ms']:6.1f} ms, p99 {report['send_p99_ms']:6.1f} ms, "
                   f"{full['errors_total'] + report['errors_total']} errors, {full['lost'] + report['lost']} lost", flush=True)
@@ -274,6 +255,7 @@ def main():
         for name, how in arguments.items():
             verb.add_argument(name, **how)
     options = parse.parse_args()
+    exit_on_sigterm()
     options.run(options)
 
 

@@ -1,34 +1,34 @@
 #!/usr/bin/env python3
 """Measures how a node that works alone takes in two more: the time, and what clients notice.
 
-    tests/joining.py path/to/tertulia [--queues N] [--mib N]
+    tests/bench/joining.py path/to/tertulia [--queues N] [--mib N]
 
 The node has --queues queues, and one queue with --mib MiB of messages. Both new nodes are ordered to join at
-once, while a client sends and takes a message again and again. Ports: as catalog.py.
+once, while a client sends and takes a message again and again.
 """
 
 import argparse
-import http.client
-import json
-import os
+import sys
 import threading
 import time
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import catalog
+from harness import NETWORK_ERRORS, Sandbox, exit_on_sigterm
 
 # So much in one request.
 BATCH, BODY = 16, "x" * (64 << 10)
 
 
-class Grown(catalog.Cluster):
-    """A cluster that begins with one node, which is told of no other."""
-
-    def __init__(self, binary):
-        super().__init__(binary)
-        self.later = self.nodes[1:]
-        del self.nodes[1:]
-        for name in ("SEEDS", "BOOTSTRAP_EXPECT"):
-            del self.nodes[0].env[f"TERTULIA_CLUSTER__{name}"]
+def start_first_node(cluster):
+    """Starts the first node alone, without seeds. Returns the others, which it removes from `cluster.nodes`."""
+    first, *later = cluster.nodes
+    cluster.nodes = [first]
+    del first.settings["CLUSTER__SEEDS"], first.settings["CLUSTER__BOOTSTRAP_EXPECT"]
+    first.start().register("root")
+    return later
 
 
 class Probe(threading.Thread):
@@ -36,8 +36,8 @@ class Probe(threading.Thread):
 
     def __init__(self, cluster):
         super().__init__(daemon=True)
-        self.client, self.over, self.times, self.failed = cluster.root(), False, [], 0
-        self.client.call("PUT", "/v1/queues/probe", {}, 201)
+        self.client, self.over, self.times, self.failed = catalog.root_client(cluster), False, [], 0
+        self.client.expect(201, "PUT", "/v1/queues/probe", {})
         self.start()
 
     def run(self):
@@ -46,11 +46,10 @@ class Probe(threading.Thread):
             began = time.monotonic()
             try:
                 answers = [
-                    self.client.call("POST", "/v1/queues/probe/messages", wish)[0],
-                    self.client.call("POST", "/v1/queues/probe/leases", take)[0],
+                    self.client.request("POST", "/v1/queues/probe/messages", wish).status,
+                    self.client.request("POST", "/v1/queues/probe/leases", take).status,
                 ]
-            except (OSError, http.client.HTTPException):
-                self.client.http.close()
+            except NETWORK_ERRORS:
                 answers = [0]
             self.failed += any(status not in (200, 201) for status in answers)
             self.times.append(time.monotonic() - began)
@@ -68,11 +67,10 @@ class Probe(threading.Thread):
 def no_member(node):
     """The id of a node that says that it is no member; nothing while it says anything else."""
     try:
-        text = catalog.Client(node).call("GET", "/readyz")[1]
-    except (OSError, http.client.HTTPException):
+        response = node.client().request("GET", "/readyz")
+    except NETWORK_ERRORS:
         return None
-    told = json.loads(text)
-    return told.get("node") if told.get("code") == "not-a-member" else None
+    return response.json["node"] if response.code == "not-a-member" else None
 
 
 def main():
@@ -81,30 +79,32 @@ def main():
     parse.add_argument("--queues", type=int, default=0)
     parse.add_argument("--mib", type=int, default=0)
     given = parse.parse_args()
-    with Grown(os.path.realpath(given.binary)) as cluster:
-        root = cluster.root()
+    exit_on_sigterm()
+    with Sandbox(given.binary) as sandbox:
+        cluster = sandbox.cluster(LOG__LEVEL="warn")
+        later = start_first_node(cluster)
+        root = catalog.root_client(cluster)
         if given.queues:
             catalog.fill(cluster, given.queues, [0])
         if given.mib:
-            root.call("PUT", "/v1/queues/large", {}, 201)
+            root.expect(201, "PUT", "/v1/queues/large", {})
             wish = {"messages": [{"body": BODY}] * BATCH}
             for _ in range(given.mib):
-                root.call("POST", "/v1/queues/large/messages", wish, 201)
+                root.expect(201, "POST", "/v1/queues/large/messages", wish)
         print(f"\n{'':30}{'':13}{'median':>11}{'99 %':>11}{'longest':>12}")
         probe = Probe(cluster)
         time.sleep(catalog.IDLE_SECONDS)
         probe.tell("alone")
-        for node in cluster.later:
+        for node in later:
             cluster.nodes.append(node)
-            os.makedirs(node.folder, exist_ok=True)
-            node.start()
-        catalog.until("no member", lambda: all(map(no_member, cluster.later)))
+            node.spawn()
+        catalog.until("no member", lambda: all(map(no_member, later)))
         probe.tell("while the others start")
         began = time.monotonic()
-        for node in cluster.later:
+        for node in later:
             order = {"kind": "join", "node": no_member(node)}
-            root.call("POST", "/v1/cluster/layout/changes", order, 202)
-        catalog.until("members", lambda: all(node.is_ready() for node in cluster.later))
+            root.expect(202, "POST", "/v1/cluster/layout/changes", order)
+        catalog.until("members", lambda: all(node.status("/readyz") == 200 for node in later))
         probe.tell("while they join")
         print(f"{given.queues} queues, {given.mib} MiB: members after "
               f"{time.monotonic() - began:.1f} s")
@@ -114,4 +114,5 @@ def main():
         probe.join(60)
 
 
-main()
+if __name__ == "__main__":
+    main()
