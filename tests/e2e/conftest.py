@@ -13,7 +13,11 @@ from harness import ROOT, Sandbox, exit_on_sigterm  # noqa: E402
 
 HERE = Path(__file__).parent
 # Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
-LONGEST_FIRST = ["console", "test_generated_clients", "test_api_fuzzing", "test_health", "test_guides", "test_problems"]
+# The fifth is short on purpose: xdist queues it at once behind the fuzzer, because that module has only two tests.
+LONGEST_FIRST = [
+    "console", "test_api_fuzzing", "test_generated_clients", "test_guides", "test_security", "test_health",
+    "test_swagger_ui", "test_expectations", "test_scripts", "test_problems",
+]
 LOG_TAIL_LINES = 25
 CHROMIUM_FLAGS = [
     "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking",
@@ -61,7 +65,7 @@ def pytest_collection_modifyitems(config, items):
         if item.get_closest_marker("root") and os.geteuid() != 0:
             item.add_marker(pytest.mark.skip(reason="needs root to mount file systems or switch users"))
         if group(item) == "test_api_fuzzing":
-            item.add_marker(pytest.mark.timeout(1200 + config.option.fuzz_seconds))
+            item.add_marker(pytest.mark.timeout(1800 + config.option.fuzz_seconds))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

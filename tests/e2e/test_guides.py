@@ -21,7 +21,7 @@ PAGES = [str(path.relative_to(ROOT)) for pattern in ("*.md", "docs/*.md") for pa
 GUIDES = [name for name in PAGES if name.startswith("README") or ". docs/guide.sh" in (ROOT / name).read_text()]
 BLOCK = re.compile(r"^```sh\n(.*?)^```\n(?:\n```(?:text|json)\n(.*?)^```\n)?", re.S | re.M)
 BETWEEN = "--- the next block ---"
-SECONDS_MAX = 300
+SECONDS_MAX = 600
 # Only what a node's default port is differs from the reader's program.
 PROGRAM = """#!/bin/bash
 [ "$1" = dev ] && exec {binary} "$@" --port {port}

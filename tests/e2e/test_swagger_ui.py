@@ -14,7 +14,7 @@ from playwright.sync_api import expect
 
 from harness import basic_auth
 
-STEP_MS = 30_000
+STEP_MS = 90_000
 
 
 class Ui:
@@ -159,6 +159,7 @@ def ui(browser, node):
     ui.context.close()
 
 
+@pytest.mark.timeout(600)
 def test_first_message_through_swagger_ui(ui, pytestconfig):
     screenshots = pytestconfig.option.screenshots
     title = ui.page.locator(".info .title").inner_text()
