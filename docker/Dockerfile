@@ -5,6 +5,8 @@ WORKDIR /src
 COPY Cargo.toml Cargo.lock ./
 COPY config config
 COPY src src
+# Not built, but Cargo reads the manifest of every workspace member.
+COPY tests/workspace-hack tests/workspace-hack
 RUN cargo build --profile dist --locked && cp target/dist/tertulia /usr/local/bin/tertulia
 
 FROM debian:bookworm-slim
