@@ -9,7 +9,7 @@ pub const CONNECTIONS_MAX: usize = 10_000;
 /// Bytes of memory for the TLS and HTTP buffers of all client connections, shared by address. Above it the
 /// address's longest idle connection is closed. Metric `tertulia_http_memory_bytes`.
 pub const CONNECTIONS_BYTES_MAX: usize = 512 << 20;
-/// Bytes that each connection is charged. `tests/attacks.py BINARY figures` measures what an idle one takes.
+/// Bytes that each connection is charged. `tests/bench/connections.py BINARY` measures what an idle one takes.
 pub const CONNECTION_BYTES: usize = 32 << 10;
 /// Bytes to which a connection's buffers grow at most for what it reads, and again for what it cannot write.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 128 << 10;
@@ -57,7 +57,7 @@ pub const STRANGERS_BYTES_MAX: usize = 32 << 20;
 /// Bytes of memory for unread answers that refuse a request, shared by address; above it they have no body.
 pub const REFUSALS_BYTES_MAX: usize = 16 << 20;
 /// Bytes that a request, a WebSocket or a consumer is charged for its tasks and buffers, beside its head and
-/// its body. `tests/attacks.py BINARY figures` measures what a waiting request takes.
+/// its body. `tests/bench/connections.py BINARY` measures what a waiting request takes.
 pub const REQUEST_BYTES: usize = 32 << 10;
 /// How many times its size a complete body is charged: it is parsed, sealed and written while it is kept.
 pub const BODY_COST: usize = 4;

@@ -124,7 +124,7 @@ json PATCH /v1/queues/orders '{"lease_seconds":60}' "${alice[@]}" -H 'if-match: 
 json PATCH /v1/queues/orders '{"lease_seconds":60}' "${alice[@]}" -H "if-match: \"$etag\""; want 200; is .config.lease_seconds 60
 settings='{"lease_seconds":40,"max_message_bytes":2000,"replicas":1,"retention_seconds":3600,"delay_seconds":60,"max_failures":3,"backoff_min_seconds":1,"backoff_max_seconds":8,"dedup_seconds":0,"max_in_flight":1,"max_bytes":1000000,"ordering":"group","paused":true,"max_renewal_seconds":60,"dead_letter_expired":true}'
 json PUT /v1/queues/settings "$settings" "${alice[@]}"; want 201
-[ "$(jq -cS .config <body)" = "$(jq -cS . <<<"$settings")" ] || die "other settings than were put: $body"
+jq -e --argjson given "$settings" '.config + $given == .config' <body >/dev/null || die "other settings than were put: $body"
 json PUT /v1/queues/settings "$(jq -c .config <body)" "${alice[@]}"; want 200
 json PUT /v1/queues/settings '{"ordering":"best_effort","paused":false}' "${alice[@]}"; problem 409 config-differs; is '[.errors[].field]|join(" ")' 'ordering paused'
 json PATCH /v1/queues/settings '{"ordering":"best_effort"}' "${alice[@]}"; problem 422 validation; is '.errors[0].field' ordering

@@ -54,7 +54,7 @@ BEYOND_SCHEMAS = {
         r"new_node: (`replace` needs the node|only `replace` has one)",
         r"weight: (`weights` needs it|only `weights` and `join` have one)",
         r"is fixed once the \w+ exists",
-        r"a (delay|first pause) of \d+ s exceeds|the shortest pause is longer than the longest",
+        r"`(delay|backoff_min)_seconds` \(\d+\) must not exceed",
         r"may have \d+ bytes together",
         r"no subscription of the topic matches",
         r"each dedup_id at most once",

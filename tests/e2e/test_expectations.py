@@ -97,7 +97,7 @@ def on_terminal(node, script, typed=""):
     """The exit code of a command whose input and errors are a terminal, and what the terminal shows."""
     near, far = pty.openpty()
     os.write(near, typed.encode())
-    code = shell(node, script, stdin=far, stderr=far).returncode
+    code = shell(node, f"export TERM=xterm; {script}", stdin=far, stderr=far).returncode
     os.write(far, b".")
     return code, os.read(near, 1 << 16).decode()
 

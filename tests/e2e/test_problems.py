@@ -720,7 +720,7 @@ def receipts(client, alice):
 def successful_responses(client, alice):
     """Answers that succeed, for what holds of every answer."""
     for operation in (o for o in client.operations if o.method == "GET"):
-        # Ids are looked up where messages are; a stream has no end, so tests/binary/push.rs reads those.
+        # Ids are looked up where messages are; a stream has no end, so tests/integration/binary/push.rs reads those.
         if "{message_id}" not in operation.path and not operation.id.startswith("stream_"):
             client.ok(200, "GET", path_of(operation), auth=alice)
     message_management(client, alice)
