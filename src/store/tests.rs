@@ -185,11 +185,11 @@ async fn a_newer_schema_is_refused_in_one_sentence() {
     let home = Home::new();
     let store = home.start(0);
     let (key, tag) = (schema::SCHEMA_KEY.to_vec(), 1);
-    let newer = RowOp::Put { table: Table::Node, key, tag, bytes: 7u32.to_le_bytes().to_vec() };
+    let newer = RowOp::Put { table: Table::Node, key, tag, bytes: 8u32.to_le_bytes().to_vec() };
     submit(&store, vec![newer]).await.unwrap();
     store.close().await;
     let error = home.open().err().unwrap();
-    assert!(matches!(error, OpenError::NewerSchema { found: 7, known: 6 }), "{error}");
+    assert!(matches!(error, OpenError::NewerSchema { found: 8, known: 7 }), "{error}");
     assert!(error.to_string().contains("start the version that wrote it"));
 }
 
