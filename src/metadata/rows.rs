@@ -270,13 +270,9 @@ mod tests {
         ];
         for (kind, state, value, golden) in cases {
             let record = record(state, value);
-            let read = |bytes: Vec<u8>| decode(kind, &Row { tag: FORMAT, bytes: bytes.into() });
-            assert_eq!(read(unhex(golden)).unwrap(), record);
-            assert_eq!(read(encode(&record)).unwrap(), record);
-            // A list of settings grows with each new setting.
-            if !matches!(kind, Kind::Queue | Kind::Topic | Kind::Subscription) {
-                assert_eq!(encode(&record), unhex(golden), "{kind:?}");
-            }
+            let stored = decode(kind, &Row { tag: FORMAT, bytes: unhex(golden).into() }).unwrap();
+            assert_eq!(stored, record);
+            assert_eq!(encode(&stored), unhex(golden), "{kind:?}");
         }
     }
 

@@ -117,7 +117,10 @@ mod tests {
         let queue = Arc::new(Record { generation, version: 3, state, value });
         let record = |n| (key(n), queue.clone());
         let records = |count| RegisterReply::Records((0..count).map(record).collect());
-        pin("a queue", (bytes(&records(1_100)) - bytes(&records(100))) / 1_000, 200);
+        let each = (bytes(&records(1_100)) - bytes(&records(100))) / 1_000;
+        // The settings add some 5 bytes for each row of their table.
+        let settings = postcard::to_stdvec(&queue.queue().unwrap().config).unwrap().len();
+        pin("a queue without its settings", each - settings, 126);
     }
 
     #[test]

@@ -5,14 +5,15 @@
 //! command-line flag, console field and stored form all follow from the row.
 //!
 //! The tag identifies the setting on disk and between nodes. Never change or reuse one. A stored record that lacks
-//! a tag gets the default, so the default of a new setting must keep the previous behavior.
+//! a tag gets the default, so the default of a new setting must keep the previous behavior. A new value of
+//! an existing choice is a new format: older nodes cannot decode a record that uses it.
 
 mod group;
 mod spec;
 #[cfg(test)]
 mod tests;
 
-pub use group::{Change, Config};
+pub use group::{Change, Config, Tags};
 pub use spec::{Difference, Kind, Setting, Unit, Value, Violation};
 
 use Kind::{Boolean, QueueName};
@@ -34,8 +35,8 @@ settings! {
         /// The number of failed deliveries after which a message becomes a dead letter. An expired lease counts
         /// as a failure. 0 means no limit.
         6 max_failures: i32 = 10, count(0, 1_000);
-        /// The queue that receives dead letters; it must have the same owner. Without one, dead letters stay in
-        /// place. An empty string clears the setting.
+        /// The queue that receives dead letters. It must belong to the owner of this queue or subscription. Without
+        /// one, dead letters stay in place. An empty string clears the setting.
         13 dead_letter: Option<String> = None, QueueName;
         /// The delay before a message is redelivered after its first failure. It doubles with each further
         /// failure, and must not exceed the maximum backoff.

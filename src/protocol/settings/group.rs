@@ -2,21 +2,48 @@
 
 use super::{Difference, LIMITS, Limit, Setting, Value, Violation};
 use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serializer};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The complete settings of a queue, a topic or a subscription.
 ///
-/// It is stored and sent as a list of (tag, [`Value`]) pairs. Tags that this version does not know are kept and
-/// written back, so adding a setting does not change the format.
+/// It is stored and sent as a list of (tag, [`Value`]) pairs, ordered by tag. Every version writes back exactly the
+/// tags that it read (see [`Tags`]), so adding a setting does not change the format.
 pub trait Config: Clone + Default {
-    /// The value of every setting, including unknown ones, ordered by tag.
-    fn values(&self) -> Vec<(u16, Value)>;
+    /// The tags of the settings that this version knows.
+    const TAGS: &'static [u16];
+
+    /// How the stored tags differ from [`Self::TAGS`].
+    fn tags(&self) -> &Tags;
+
+    /// See [`Self::tags`].
+    fn tags_mut(&mut self) -> &mut Tags;
 
     /// Sets one value. Returns false, and changes nothing, if it does not fit the setting's type.
     fn set(&mut self, tag: u16, value: Value) -> bool;
 
     /// The value of one setting.
     fn get(&self, tag: u16) -> Option<Value>;
+}
+
+/// How the tags of a stored record differ from the settings that this version knows.
+///
+/// A node must neither drop nor add a tag when it passes on a record. A proposer that needs a second round reads its
+/// own proposal back from the acceptors and recognizes it by equality. If an acceptor of another version had altered
+/// it, the proposer would apply its change twice.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct Tags {
+    /// Settings written by a newer version.
+    pub(super) unknown: BTreeMap<u16, Value>,
+    /// Settings that an older version did not write. They have their default value.
+    pub(super) missing: BTreeSet<u16>,
+}
+
+/// A missing setting equals its default.
+impl PartialEq for Tags {
+    fn eq(&self, other: &Self) -> bool {
+        self.unknown == other.unknown
+    }
 }
 
 /// The settings that a request specifies. The others keep their current or default value.
@@ -38,8 +65,10 @@ pub trait Change: Default {
     /// A change that specifies every setting that is set in `config`.
     fn from_config(config: &Self::Config) -> Self {
         let mut change = Self::default();
-        for (tag, value) in config.values().into_iter().filter(|(_, value)| !value.is_unset()) {
-            change.set(tag, value);
+        for &tag in Self::Config::TAGS {
+            if let Some(value) = config.get(tag).filter(|value| !value.is_unset()) {
+                change.set(tag, value);
+            }
         }
         change
     }
@@ -131,15 +160,22 @@ fn reject(violations: impl Iterator<Item = Violation>) -> Result<(), Vec<Violati
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
-pub(super) fn serialize<S: Serializer>(config: &impl Config, to: S) -> Result<S::Ok, S::Error> {
-    config.values().serialize(to)
+pub(super) fn serialize<C: Config, S: Serializer>(config: &C, to: S) -> Result<S::Ok, S::Error> {
+    let (Tags { unknown, missing }, defaults) = (config.tags(), C::default());
+    let is_stored = |tag: &&u16| !missing.contains(tag) || config.get(**tag) != defaults.get(**tag);
+    let mut values = unknown.clone();
+    values
+        .extend(C::TAGS.iter().filter(is_stored).filter_map(|tag| Some((*tag, config.get(*tag)?))));
+    to.collect_seq(values)
 }
 
 /// A known tag with a value of the wrong type is an error: falling back to the default could silently change how
 /// messages are ordered or how long they are kept.
 pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(from: D) -> Result<C, D::Error> {
     let mut config = C::default();
+    config.tags_mut().missing.extend(C::TAGS);
     for (tag, value) in Vec::<(u16, Value)>::deserialize(from)? {
+        config.tags_mut().missing.remove(&tag);
         if !config.set(tag, value) {
             return Err(D::Error::custom(format_args!("invalid value for setting {tag}")));
         }
@@ -164,7 +200,7 @@ macro_rules! settings {
             #[doc = concat!("The settings that a queue shares with a [`", stringify!($config), "`].")]
             #[must_use]
             pub fn $method(&self) -> $config {
-                $config { $($name: Clone::clone(&self.$name),)+ unknown: Default::default() }
+                $config { $($name: Clone::clone(&self.$name),)+ tags: Tags::default() }
             }
         }
     };
@@ -179,30 +215,34 @@ macro_rules! settings {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct $config {
             $($(#[doc = $doc])+ pub $name: $type,)+
-            /// Settings written by a newer version, by tag.
-            pub unknown: std::collections::BTreeMap<u16, Value>,
+            /// What another version stored differently.
+            pub tags: Tags,
         }
 
         impl Default for $config {
             fn default() -> Self {
-                Self { $($name: $default,)+ unknown: Default::default() }
+                Self { $($name: $default,)+ tags: Tags::default() }
             }
         }
 
         // A tag that is used twice would make one of the settings unreachable.
         #[deny(unreachable_patterns)]
         impl Config for $config {
-            fn values(&self) -> Vec<(u16, Value)> {
-                let mut values = self.unknown.clone();
-                $(values.insert($tag, self.$name.to_value());)+
-                values.into_iter().collect()
+            const TAGS: &'static [u16] = &[$($tag),+];
+
+            fn tags(&self) -> &Tags {
+                &self.tags
+            }
+
+            fn tags_mut(&mut self) -> &mut Tags {
+                &mut self.tags
             }
 
             fn set(&mut self, tag: u16, value: Value) -> bool {
                 match tag {
                     $($tag => Field::from_value(value).map(|value| self.$name = value).is_some(),)+
                     _ => {
-                        self.unknown.insert(tag, value);
+                        self.tags.unknown.insert(tag, value);
                         true
                     }
                 }
@@ -211,7 +251,7 @@ macro_rules! settings {
             fn get(&self, tag: u16) -> Option<Value> {
                 match tag {
                     $($tag => Some(self.$name.to_value()),)+
-                    _ => self.unknown.get(&tag).cloned(),
+                    _ => self.tags.unknown.get(&tag).cloned(),
                 }
             }
         }

@@ -20,8 +20,9 @@ fn the_stored_format_is_stable() {
         paused: true,
         ..QueueConfig::default()
     };
-    assert_eq!(postcard::from_bytes::<QueueConfig>(bytes).unwrap(), expected);
-    assert_eq!(encode(&expected), encode(&expected.values()));
+    let stored: QueueConfig = postcard::from_bytes(bytes).unwrap();
+    assert_eq!(stored, expected);
+    assert_eq!(encode(&stored), bytes);
 }
 
 /// Otherwise a release that changes a default would change existing queues.
@@ -45,6 +46,18 @@ fn settings_of_a_newer_version_survive_an_update() {
         QueueChange::from_config(&updated),
         QueueChange { lease_seconds: Some(5), ..QueueChange::from_config(&QueueConfig::default()) }
     );
+}
+
+/// An older node proposes a record, a newer one accepts it, and the older one reads it back in its next round.
+#[test]
+fn a_record_of_an_older_version_is_passed_on_unchanged() {
+    let older = [(1, Value::Integer(45)), (14, Value::Boolean(false))];
+    let config = decode(&older).unwrap();
+    assert_eq!(encode(&config), encode(&older.as_slice()));
+    assert_eq!(QueueChange::from_config(&config).max_failures, Some(10));
+    let change = QueueChange { max_failures: Some(3), ..QueueChange::default() };
+    let updated = [older[0].clone(), (6, Value::Integer(3)), older[1].clone()];
+    assert_eq!(encode(&change.update(&config).unwrap()), encode(&updated.as_slice()));
 }
 
 #[test]
