@@ -122,8 +122,7 @@ struct StoreOpener<'a> {
 /// What is wrong with another member's store. What to do differs here from what a node's own would need.
 fn plain(error: &StartError) -> String {
     let text = error.to_string();
-    let text = text.strip_prefix("the data folder's store: ").unwrap_or(&text);
-    text.split(';').next().unwrap_or(text).to_owned()
+    text.split(';').next().unwrap_or(&text).to_owned()
 }
 
 fn identity(

@@ -18,7 +18,7 @@ pub(super) const LOST: &str = "If most members are lost for good, stop the node 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The store does not open.
-    #[error("the data folder's store: {0}")]
+    #[error(transparent)]
     Store(#[from] OpenError),
     /// The store cannot be read or written.
     #[error("the data folder's store cannot be used: {0}")]

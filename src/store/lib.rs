@@ -22,11 +22,13 @@ mod disk;
 mod journal;
 mod memtable;
 mod mirror;
+mod open_error;
 mod opening;
 mod queue;
 mod record;
 mod schema;
 mod search;
+mod settings;
 mod space;
 #[cfg(any(test, feature = "checks"))]
 mod testing;
@@ -35,7 +37,9 @@ mod writer;
 pub use ballast::is_lack_of_room;
 pub use codec::Row;
 pub use disk::{FileDisk, LockedOrIo};
+pub use open_error::OpenError;
 pub use queue::{Flush, Ticket};
+pub use settings::StoreSettings;
 pub use space::{Admission, NoRoom, WriteClass};
 #[cfg(any(test, feature = "checks"))]
 pub use testing::{scratch, scratch_at, small};
@@ -54,18 +58,6 @@ use tertulia_base::seams::{Disk, Spawn};
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
-
-/// The settings `store.…`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoreSettings {
-    /// `store.cache_bytes`: bytes of the page cache, at least 1 MiB.
-    pub cache_bytes: usize,
-    /// `store.segment_bytes`: bytes of one segment of the journal, 1 to 64 MiB. A store keeps the size that it was
-    /// made with.
-    pub segment_bytes: u64,
-    /// `store.reserve_bytes`: bytes of free disk below which sends are refused, at least 32 MiB.
-    pub reserve_bytes: u64,
-}
 
 /// The tables; only appended to. Each maps bytes to bytes, in the order of the keys' bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -215,33 +207,6 @@ pub enum ReadError {
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
-}
-
-/// Why a store cannot be opened.
-#[derive(Debug, Error)]
-pub enum OpenError {
-    /// A later version of the program wrote it.
-    #[error("the store has schema {found}, newer than {known}; start the version that wrote it")]
-    NewerSchema {
-        /// The schema of the file.
-        found: u32,
-        /// The newest this program knows.
-        known: u32,
-    },
-    /// It is no store.
-    #[error("this is no store of Tertulia ({0}); set the data directory to the right one")]
-    NotAStore(String),
-    /// Its two files do not belong together.
-    #[error("the store is incomplete: {0}; put its whole folder back, or move that away")]
-    Incomplete(&'static str),
-    /// It is a store whose insides are broken.
-    #[error(
-        "the store is damaged ({0}); restore a copy, or move it away and start with an empty one"
-    )]
-    Damaged(String),
-    /// The disk failed.
-    #[error("the disk failed: {0}; read the kernel's log, and mount the file system anew")]
-    Disk(#[from] io::Error),
 }
 
 /// The store stopped before this was known to be durable: it may or may not be stored.

@@ -67,9 +67,7 @@ fn check_schema(own: &TableChanges) -> Result<(), OpenError> {
     match version.map(u32::from_le_bytes) {
         Some(SCHEMA_VERSION) => Ok(()),
         None => Err(OpenError::NotAStore("it names no schema".to_owned())),
-        Some(older) if older < SCHEMA_VERSION => {
-            Err(OpenError::NotAStore(format!("schema {older} was never released")))
-        }
+        Some(older) if older < SCHEMA_VERSION => Err(OpenError::OlderSchema(older)),
         Some(found) => Err(OpenError::NewerSchema { found, known: SCHEMA_VERSION }),
     }
 }

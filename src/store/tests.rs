@@ -181,16 +181,18 @@ async fn r7_a_panic_in_a_commit_fails_the_store() {
 }
 
 #[tokio::test]
-async fn a_newer_schema_is_refused_in_one_sentence() {
-    let home = Home::new();
-    let store = home.start(0);
-    let (key, tag) = (schema::SCHEMA_KEY.to_vec(), 1);
-    let newer = RowOp::Put { table: Table::Node, key, tag, bytes: 8u32.to_le_bytes().to_vec() };
-    submit(&store, vec![newer]).await.unwrap();
-    store.close().await;
-    let error = home.open().err().unwrap();
-    assert!(matches!(error, OpenError::NewerSchema { found: 8, known: 7 }), "{error}");
-    assert!(error.to_string().contains("start the version that wrote it"));
+async fn another_schema_is_refused_with_the_remedy() {
+    for (schema, remedy) in
+        [(8u32, "start the version that wrote it"), (6, "move or delete the data directory")]
+    {
+        let home = Home::new();
+        let store = home.start(0);
+        let (key, bytes) = (schema::SCHEMA_KEY.to_vec(), schema.to_le_bytes().to_vec());
+        submit(&store, vec![RowOp::Put { table: Table::Node, key, tag: 1, bytes }]).await.unwrap();
+        store.close().await;
+        let error = home.open().err().unwrap().to_string();
+        assert!(error.contains(&format!("schema {schema}")) && error.contains(remedy), "{error}");
+    }
 }
 
 #[tokio::test]
