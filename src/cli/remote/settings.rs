@@ -82,17 +82,26 @@ fn flag(setting: &Setting) -> Arg {
         (_, Some(value)) => value.to_string().replace('_', "-"),
         (_, None) => "none".to_owned(),
     };
+    let long = setting.name.trim_end_matches("_seconds").replace('_', "-");
     let flag = Arg::new(setting.name)
-        .long(setting.name.trim_end_matches("_seconds").replace('_', "-"))
+        .long(&long)
         .help(format!("{} [default: {default}]", setting.description().trim_end_matches('.')));
     match setting.kind {
         Kind::Integer { unit: Unit::Seconds, .. } => {
             flag.value_name("TIME").value_parser(|text: &str| seconds(text).map(Value::from))
         }
-        Kind::Integer { unit, .. } => flag
-            .value_name(if unit == Unit::Bytes { "BYTES" } else { "N" })
-            .value_parser(clap::value_parser!(i64).map(Value::from)),
+        Kind::Integer { unit, .. } => {
+            let flag = flag.value_name(if unit == Unit::Bytes { "BYTES" } else { "N" });
+            match setting.bits {
+                32 => flag.value_parser(clap::value_parser!(i32).map(Value::from)),
+                _ => flag.value_parser(clap::value_parser!(i64).map(Value::from)),
+            }
+        }
         Kind::Boolean => flag
+            .help(format!(
+                "{} --{long}=false turns it off [default: {default}]",
+                setting.description()
+            ))
             .value_name("BOOL")
             .num_args(0..=1)
             .require_equals(true)
