@@ -94,6 +94,10 @@ class Ui:
         name = urlsplit(route.request.url).path.removeprefix("/console").lstrip("/") or "index.html"
         parts = {"all.js": ("MODULES", "text/javascript"), "all.css": ("STYLES", "text/css")}.get(name)
         file = {"body": joined(parts[0]), "content_type": parts[1]} if parts else {"path": FILES / name}
+        if name == "all.js":
+            # Only the node can fill in the settings table.
+            served = re.search(r"(?m)^const SETTING_TABLES = .*", route.fetch().text())[0]
+            file["body"] = re.sub(r"(?m)^const SETTING_TABLES = .*", lambda _: served, file["body"])
         route.fulfill(**file, headers={"content-security-policy": POLICY})
 
     def logged(self, line):
