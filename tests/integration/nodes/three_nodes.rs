@@ -284,8 +284,11 @@ async fn a_send_a_lease_and_an_ack_cost_a_call_a_replica_and_an_fsync_a_disk() {
     // One more call where another node dispatches.
     assert!((1.0..=3.2).contains(&calls) && (1.0..=3.3).contains(&syncs));
     assert_eq!(leases.len(), TIMES as usize);
-    // A call counts when it is answered: the spare replica must not answer for leases during the acknowledgements.
-    cluster.send(0, "synced by all", true).await;
+    // A call is counted when it returns, and calls for the leases may still be in flight from any node to its spare
+    // replica. A send that waits for all replicas flushes those of the node that it goes through.
+    for node in 0..COUNT {
+        cluster.send(node, "synced by all", true).await;
+    }
     let mut leases = leases.into_iter();
     let [calls, _, syncs] = cost(seen, "ack of 1 message", TIMES, async || {
         let lease = leases.next().unwrap();
