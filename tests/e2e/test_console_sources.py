@@ -1,6 +1,7 @@
 """Checks the console's source files, without a browser."""
 
 import gzip
+import json
 import re
 from pathlib import Path
 
@@ -22,13 +23,17 @@ def test_every_text_is_translated_and_used():
     # A key may also be put together, of a word of the console or of the API.
     api = (ROOT / "openapi/tertulia.json").read_text()
     words = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
+    # The values of a setting that is an enum are labeled `SETTING.VALUE`.
+    schemas = json.loads(api)["components"]["schemas"]
+    choices = {f"{name}.{value}" for name, setting in schemas["QueueConfig"]["properties"].items()
+               for part in setting.get("allOf", []) for value in schemas[part["$ref"].rpartition("/")[2]]["enum"]}
     for key, english, spanish in entries:
         places = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
         assert places[0] == places[1] and english.count("|") == spanish.count("|"), f"{key}: the languages differ"
         head, _, tail = key.partition(".")
         by_tail = tail in words and (f"`{head}.${{" in source or f'named("{head}"' in source)
         by_head = head in words and (f"}}.{tail}`" in source or (not tail and "t(kind)" in source))
-        assert f'"{key}"' in source or by_tail or by_head, f"{key}: nothing uses this text"
+        assert f'"{key}"' in source or by_tail or by_head or key in choices, f"{key}: nothing uses this text"
     assert keys
 
 

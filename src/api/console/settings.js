@@ -27,7 +27,8 @@ import { bytes, named, number, span, t } from "./text.js";
 /** The node fills in the table when it serves this file. */
 const SETTING_TABLES = JSON.parse("$SETTINGS");
 /** Pausing has a button instead of a form field. @param {string} schema */
-const formRows = (schema) => SETTING_TABLES[schema].filter((/** @type {{name: string}} */ row) => row.name !== "paused");
+const formRows = (schema) =>
+  SETTING_TABLES[schema].filter((/** @type {{name: string}} */ row) => row.name !== "paused");
 
 /** @type {Row<Setting & keyof QueueConfig>[]} */
 export const QUEUE_SETTINGS = formRows("QueueConfig");
