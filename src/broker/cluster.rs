@@ -269,7 +269,7 @@ pub fn problems_of(ailments: Ailments) -> Vec<String> {
         count => Some(format!("messages are damaged on its disk: {count}; its log names them")),
     };
     let metadata = ailments.had_damaged_metadata.then(|| {
-        "rows about users, names or the node itself were found damaged on its disk since it started: check the disk"
+        "pages of its tables or rows about users, names or the node itself were found damaged on its disk since it started: check the disk"
             .to_owned()
     });
     [room.map(str::to_owned), metadata, damaged, messages, clock].into_iter().flatten().collect()

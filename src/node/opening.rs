@@ -9,14 +9,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
-use tertulia_base::ids::NodeId;
+use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::seams::blocking;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::layout::birth::BirthState;
 use tertulia_protocol::layout::members::Layout;
 use tertulia_protocol::record::{RecordKey, Value};
+use tertulia_replication::replica::scan::{OF_STREAMS, distrust_sizes};
+use tertulia_replication::replica::settings;
 use tertulia_security::Keys;
-use tertulia_store::{OpenStore, RowOp, Store, complete};
+use tertulia_store::{LostRange, OpenStore, RowOp, Store, Table, complete};
 use tokio::time::{Instant, timeout};
 
 /// How often the log says what a start that takes long is doing.
@@ -92,44 +94,89 @@ pub(super) fn standing_now(
     }
 }
 
+/// What is left to do about damage that was found while the store was opened.
+#[derive(Default)]
+pub(super) struct Damage {
+    /// Something is lost that other nodes may count on, and that they cannot supply.
+    pub(super) has_lost: bool,
+    /// Streams that may have lost rows. Their marks must be in the same commit as the other rows of the start.
+    pub(super) streams: Vec<Generation>,
+}
+
 /// Adds the `rows` by which a node that is alone goes on with what it has, where something is damaged. In a
-/// cluster, the other members supply damaged records. Answers whether something is lost that others may
-/// count on.
+/// cluster, the other members supply damaged records and streams.
 pub(super) fn restore(
     node: NodeId,
     open: &OpenStore,
     catalog: &Catalog,
     standing: &BirthState,
     rows: &mut Vec<RowOp>,
-) -> Result<bool, StartError> {
+) -> Result<Damage, StartError> {
     for RecordKey { kind, name } in catalog.damaged() {
         let name = String::from_utf8_lossy(name).into_owned();
         tracing::error!(?kind, name, "a record is damaged on this disk");
     }
-    let has_lost = open.has_lost()?;
+    let (has_lost, ranges) = (open.has_lost()?, open.lost_ranges()?);
     if !catalog.is_partial() && !has_lost {
-        return Ok(false);
+        return Ok(Damage::default());
     }
-    let members = match catalog.get(&RecordKey::layout()).as_deref().map(|it| &it.value) {
-        Some(Value::Layout(seats)) => seats.involved(),
-        _ => match standing {
-            BirthState::InForce { layout, .. } => layout.members.iter().copied().collect(),
-            _ => BTreeSet::new(),
-        },
-    };
-    if !members.contains(&node) {
-        // No other node counts on anything that this one has.
-        rows.push(complete());
+    let (members, is_changing) = members_of(catalog, standing);
+    if members == BTreeSet::from([node]) {
+        let restored = catalog.restore(|table, from, to, most| open.scan(table, from, to, most));
+        rows.extend(restored.map_err(|error| StartError::Records(error.to_string()))?);
+        if has_lost {
+            tracing::error!("damage on this disk has cost data, and no other node has a copy");
+            affected_streams(catalog, &ranges.unwrap_or_default(), |_| true, rows);
+            rows.push(complete());
+        }
+        return Ok(Damage::default());
     }
-    if members != BTreeSet::from([node]) {
-        catalog.is_told_by_others();
-        return Ok(has_lost && members.contains(&node));
+    // Only a complete catalog names all streams that may have had rows in a range.
+    let is_of_streams = |range: &LostRange| OF_STREAMS.iter().any(|table| range.is_in(*table));
+    let ranges = ranges.filter(|it| !catalog.is_partial() && it.iter().all(is_of_streams));
+    catalog.is_told_by_others();
+    // No other node counts on anything that a node outside the cluster has.
+    if !has_lost || (ranges.is_none() && members.contains(&node)) {
+        return Ok(Damage { has_lost, streams: Vec::new() });
     }
-    let restored = catalog.restore(|table, from, to, most| open.scan(table, from, to, most));
-    rows.extend(restored.map_err(|error| StartError::Records(error.to_string()))?);
-    if has_lost {
-        tracing::error!("what was changed shortly before the last end of this node may be undone");
-        rows.push(complete());
+    rows.push(complete());
+    let is_only_copy = |replicas| replicas == 1 && !is_changing;
+    let streams = affected_streams(catalog, &ranges.unwrap_or_default(), is_only_copy, rows);
+    Ok(Damage { has_lost: false, streams })
+}
+
+/// The nodes that the layout involves, and whether a change of it is under way.
+fn members_of(catalog: &Catalog, standing: &BirthState) -> (BTreeSet<NodeId>, bool) {
+    match (catalog.get(&RecordKey::layout()).as_deref().map(|it| &it.value), standing) {
+        (Some(Value::Layout(seats)), _) => (seats.involved(), seats.change.is_some()),
+        (_, BirthState::InForce { layout, .. }) => {
+            (layout.members.iter().copied().collect(), false)
+        }
+        _ => (BTreeSet::new(), false),
     }
-    Ok(false)
+}
+
+/// The streams that may have had rows in lost ranges, and have to be copied from other replicas. A stream for whose
+/// number of replicas `is_only_copy` holds is served as it is instead; `rows` gets what that takes.
+fn affected_streams(
+    catalog: &Catalog,
+    ranges: &[LostRange],
+    is_only_copy: impl Fn(usize) -> bool,
+    rows: &mut Vec<RowOp>,
+) -> Vec<Generation> {
+    let mut to_copy = Vec::new();
+    for (stream, replicas) in catalog.copies_wanted() {
+        let lost: Vec<_> = ranges.iter().filter(|range| range.overlaps(&stream.0)).collect();
+        if lost.is_empty() {
+            continue;
+        }
+        let name = settings::name(catalog, stream);
+        tracing::error!(name, %stream, "a queue or topic may have lost rows with a damaged page");
+        if !is_only_copy(replicas) {
+            to_copy.push(stream);
+        } else if lost.iter().any(|it| it.is_in(Table::Messages) || it.is_in(Table::Sizes)) {
+            rows.push(distrust_sizes(stream));
+        }
+    }
+    to_copy
 }

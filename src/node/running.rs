@@ -120,7 +120,7 @@ impl Born {
         check_keys(&identity, settings, keys, &standing, &catalog)?;
         let standing = standing_now(standing, identity.node, settings)?;
         let mut rows = vec![identity.put(), identity::put_standing(&standing)];
-        let has_lost = restore(identity.node, &open, &catalog, &standing, &mut rows)?;
+        let damage = restore(identity.node, &open, &catalog, &standing, &mut rows)?;
         let last = match open.get(Table::Node, Stamp::KEY)? {
             Some(row) => Some(Stamp::read(&row)?),
             None => None,
@@ -144,10 +144,11 @@ impl Born {
         let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
         let store = open.start(&*parts.spawn, options, last.map_or(0, |stamp| stamp.commit));
         let (is_fresh, damaged) = (last.is_none(), Damaged::open(&store)?);
+        rows.extend(damaged.note_lost(&damage.streams));
         let born = Self {
             identity,
             is_fresh,
-            has_lost,
+            has_lost: damage.has_lost,
             start,
             starts,
             standing,

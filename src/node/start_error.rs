@@ -84,7 +84,7 @@ pub enum StartError {
     },
     /// Others remember more of the node than its folder does, or a part of that is damaged.
     #[error(
-        "the data is an older copy of what node {node} had, or a write in its journal is damaged: something that it \
+        "the data is an older copy of what node {node} had, or a write in its journal or a page of its metadata is damaged: something that it \
          has answered for is gone. So it does not start, and keeps the data. If most of the members are there, \
          move the folder `store` away, start the node again, and put it in its own old place with `tertulia cluster \
          replace OLD NEW` (`tertulia cluster status` shows both ids); if not, `tertulia cluster recover` makes the best copy a cluster of its own"

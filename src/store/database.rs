@@ -1,12 +1,14 @@
 //! Reads: the memtable over the tables of redb. Nothing outside the store knows redb.
 //!
-//! redb does not verify what it reads and may panic on a damaged page. So a row is believed only
-//! when its own checksum holds, searches are checked (`search`), and a panic becomes an error.
+//! redb does not verify what it reads. `paged_file` verifies its pages and unwinds at a damaged one, which becomes an
+//! error here. A value is believed only when its own checksum holds.
 
 use super::codec::{self, Extent, Row};
 use super::journal::Journal;
 use super::memtable::{Changes, Memtable, TableChanges};
 use super::mirror::RowCopy;
+use super::paged_file::{DamagedPage, PagedFile};
+use super::rebuild;
 use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch, is_below, is_from};
 use super::{OpenError, ReadError, ScannedRow, Table};
 use redb::{
@@ -33,6 +35,7 @@ pub(super) struct Rows {
     memtable: RwLock<Memtable>,
     /// Keys of damaged rows that scans have reported, less than twice [`DAMAGED_KEYS_MAX`].
     damaged: RwLock<BTreeSet<(Table, Vec<u8>)>>,
+    pub(super) file: PagedFile,
     pub(super) journal: Journal,
     /// A damaged row of metadata was read since the store was opened.
     pub(super) had_damaged_metadata: AtomicBool,
@@ -51,10 +54,15 @@ fn exclusive<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
 }
 
 impl Rows {
-    pub(super) fn new(database: Database, journal: Journal, had_damaged_metadata: bool) -> Self {
+    pub(super) fn new(
+        database: Database,
+        file: PagedFile,
+        journal: Journal,
+        had_damaged_metadata: bool,
+    ) -> Self {
         let (database, memtable) = (RwLock::new(Some(database)), RwLock::default());
         let (damaged, had_damaged_metadata) = (RwLock::default(), had_damaged_metadata.into());
-        Self { database, memtable, damaged, journal, had_damaged_metadata }
+        Self { database, memtable, damaged, file, journal, had_damaged_metadata }
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
@@ -248,6 +256,10 @@ impl Rows {
     pub(super) fn compact(&self) -> Result<(), String> {
         let mut database = exclusive(&self.database);
         let Some(database) = database.as_mut() else { return Ok(()) };
+        // A compaction that stops at a damaged page would leave a file that redb cannot open.
+        if !without_panic(|| rebuild::is_all_readable(database))? {
+            return Err("tables.redb has damaged pages, so it cannot be compacted".to_owned());
+        }
         without_panic(|| -> Result<(), redb::CompactionError> {
             while database.compact()? {}
             Ok(())
@@ -351,6 +363,9 @@ pub(super) fn without_panic<T, E: ToString>(
 
 /// What a caught panic said.
 pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+    if let Some(page) = panic.downcast_ref::<DamagedPage>() {
+        return page.to_string();
+    }
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
 }

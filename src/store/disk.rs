@@ -5,7 +5,7 @@ use rustix::fs::{Advice, FallocateFlags};
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::num::NonZeroU64;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -254,37 +254,6 @@ impl GuardedFile {
             return Err(io::Error::other("the disk has failed before"));
         }
         work(&*self.file).inspect_err(|_| self.fail())
-    }
-}
-
-/// What redb sees of the file of the tables.
-#[derive(Debug)]
-pub(super) struct Backend(pub(super) GuardedFile);
-
-impl redb::StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
-    }
-
-    // The file itself is locked (see `FileDisk`): redb asks for nothing finer from one process.
-    fn try_lock_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<bool, redb::BackendError> {
-        Err(redb::BackendError::Unsupported)
     }
 }
 

@@ -8,9 +8,10 @@
 //! call [`Store::get`] and [`Store::scan`].
 //!
 //! A resolved [`Ticket`] means that its rows are durable, along with everything submitted earlier. A submission is
-//! stored completely or not at all, and a read never returns a value other than the one written. The store does not
-//! detect a page that is intact but stale (a disk that lost an acknowledged write). After an error, it is unknown
-//! whether the last batch was stored.
+//! stored completely or not at all, and a read never returns a value other than the one written. Every page of the
+//! tables is verified, so damage never makes a row look absent unless [`OpenStore::has_lost`] says so. The store does
+//! not detect a page that is stale together with its checksum (a disk that lost acknowledged writes). After an error,
+//! it is unknown whether the last batch was stored.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -24,7 +25,10 @@ mod memtable;
 mod mirror;
 mod open_error;
 mod opening;
+mod page_checksum;
+mod paged_file;
 mod queue;
+mod rebuild;
 mod record;
 mod schema;
 mod search;
@@ -39,6 +43,7 @@ pub use codec::Row;
 pub use disk::{FileDisk, LockedOrIo};
 pub use open_error::OpenError;
 pub use queue::{Flush, Ticket};
+pub use rebuild::LostRange;
 pub use settings::StoreSettings;
 pub use space::{Admission, NoRoom, WriteClass};
 #[cfg(any(test, feature = "checks"))]
@@ -193,7 +198,7 @@ pub enum ReadError {
     /// The row, or one next to where it would be, is corrupt.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
-    /// More than one row is damaged.
+    /// A page of the table is damaged or unreadable.
     #[error("table {} is damaged: {why}", table.name())]
     Damaged {
         /// The table being read.
@@ -201,7 +206,7 @@ pub enum ReadError {
         /// What was seen.
         why: String,
     },
-    /// The disk failed.
+    /// The disk failed to read a payload.
     #[error("the disk failed to read: {0}")]
     Disk(#[from] io::Error),
     /// The store was closed.
@@ -258,6 +263,16 @@ impl OpenStore {
         Ok(self.get(Table::Node, schema::LOST_KEY)?.is_some())
     }
 
+    /// The ranges of keys in which rows were lost; `None`: a write in the journal was lost, which may have changed any
+    /// row. Empty unless the store [has lost](Self::has_lost) something.
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub fn lost_ranges(&self) -> Result<Option<Vec<LostRange>>, ReadError> {
+        let row = self.get(Table::Node, schema::LOST_KEY)?;
+        Ok(row.map_or(Some(Vec::new()), |row| rebuild::decode_ranges(&row.bytes)))
+    }
+
     /// Begins to write: the next commit is `last_commit + 1`.
     #[must_use]
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
@@ -288,7 +303,7 @@ pub struct Store {
 
 impl Store {
     /// Opens the files, or makes a new store of empty ones. After an unclean end it takes up two segments of
-    /// the journal; it reads all tables only if a compaction was interrupted. Blocks on the disk.
+    /// the journal; it reads all tables only if a compaction was interrupted or a page is damaged. Blocks on the disk.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -330,10 +345,12 @@ impl Store {
         self.shared.space.is_low()
     }
 
-    /// Whether a damaged row about users, names or the node itself was read since the store was opened.
+    /// Whether a damaged page, or a damaged row about users, names or the node itself, was found since the store was
+    /// opened.
     #[must_use]
     pub fn had_damaged_metadata(&self) -> bool {
-        self.shared.rows.had_damaged_metadata.load(Ordering::Relaxed)
+        let rows = &self.shared.rows;
+        rows.had_damaged_metadata.load(Ordering::Relaxed) || rows.file.needs_rebuild()
     }
 
     /// Queues ops that become durable together. Never waits; the order of calls is the order of

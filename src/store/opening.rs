@@ -2,17 +2,19 @@
 
 use super::checkpoint::{Checkpoint, Checkpointer};
 use super::codec::{self, SoundValue};
-use super::database::{Rows, begin_durable, open_error, panic_text};
-use super::disk::{Backend, GuardedFile};
+use super::database::{Rows, begin_durable, definition, open_error, panic_text};
+use super::disk::GuardedFile;
 use super::journal::{Journal, Unapplied};
 use super::memtable::{RowValue, TableChanges};
 use super::mirror::{self, RowCopy};
+use super::paged_file::PagedFile;
+use super::rebuild;
 use super::schema::{
     LOST_KEY, own_row, read_journal_rows, restart_unfinished_birth, settle_tables,
 };
 use super::{OpenError, Table};
 use crate::StoreSettings;
-use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tertulia_base::seams::Disk;
 
@@ -28,29 +30,54 @@ pub(super) fn open(
     // The last checkpoint must be on the disk itself: this process will overwrite the segments that it has freed.
     tables.settle(std::iter::once(0..tables.len()?))?;
     restart_unfinished_birth(&tables)?;
+    let file = PagedFile::open(tables)?;
     let open = || {
-        let mut builder = Database::builder();
-        builder.set_cache_size(settings.cache_bytes);
-        builder.set_repair_callback(|repair| {
-            let percent = (repair.progress() * 100.0).round();
-            tracing::info!(percent, "the store reads all its tables: a compaction was cut short");
-        });
-        let database = builder.create_with_backend(Backend(tables)).map_err(open_error)?;
-        settle_tables(&database, &journal, settings.segment_bytes)?;
-        let (own, was_damaged) = mend_own_rows(&database)?;
-        let (position, live) = read_journal_rows(&own)?;
-        let journal = Journal::open(journal, &position)?
-            .ok_or(OpenError::Incomplete("its journal is missing, or is that of another store"))?;
-        let (rows, mut checkpointer) =
-            (Rows::new(database, journal, was_damaged), Checkpointer::new(position, live));
-        catch_up(&rows, &mut checkpointer).map_err(open_error)?;
-        // The last process may have ended between a checkpoint and its trim.
-        checkpointer.trim(&rows.journal)?;
-        rows.journal.file.ballast.refill(SMALL_FILES_BYTES);
-        Ok((rows, checkpointer))
+        catch_unwind(AssertUnwindSafe(|| open_tables(&file, journal.clone(), settings)))
+            .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))
     };
-    catch_unwind(AssertUnwindSafe(open))
-        .unwrap_or_else(|panic| Err(OpenError::Damaged(panic_text(&*panic))))
+    let was_damage_known = file.needs_rebuild();
+    match open() {
+        // The replay of the journal ran into a damaged page: this time the tables are rebuilt first.
+        Err(_) if file.needs_rebuild() && !was_damage_known => open(),
+        opened => opened,
+    }
+}
+
+fn open_tables(
+    file: &PagedFile,
+    journal: GuardedFile,
+    settings: &StoreSettings,
+) -> Result<(Rows, Checkpointer), OpenError> {
+    let mut builder = Database::builder();
+    builder.set_cache_size(settings.cache_bytes);
+    builder.set_repair_callback(|repair| {
+        let percent = (repair.progress() * 100.0).round();
+        tracing::info!(percent, "the store reads all its tables: a compaction was cut short");
+    });
+    let database = builder.create_with_backend(file.clone()).map_err(open_error)?;
+    settle_tables(&database, &journal, settings.segment_bytes)?;
+    let (own, was_damaged) = mend_own_rows(&database)?;
+    let (position, live) = read_journal_rows(&own)?;
+    let journal = Journal::open(journal, &position)?
+        .ok_or(OpenError::Incomplete("its journal is missing, or is that of another store"))?;
+    // A node cannot start without these tables, so their damage has to be found now.
+    let is_readable =
+        |table| rebuild::is_readable(&database, definition(table)).map_err(open_error);
+    let needs_rebuild =
+        file.needs_rebuild() || !is_readable(Table::Records)? || !is_readable(Table::Acceptors)?;
+    if needs_rebuild {
+        rebuild::rebuild(&database, &own).map_err(open_error)?;
+    }
+    let rows = Rows::new(database, file.clone(), journal, was_damaged || needs_rebuild);
+    let mut checkpointer = Checkpointer::new(position, live);
+    catch_up(&rows, &mut checkpointer).map_err(open_error)?;
+    if needs_rebuild {
+        file.set_needs_rebuild(false)?;
+    }
+    // The last process may have ended between a checkpoint and its trim.
+    checkpointer.trim(&rows.journal)?;
+    rows.journal.file.ballast.refill(SMALL_FILES_BYTES);
+    Ok((rows, checkpointer))
 }
 
 /// Puts into the tables what they lack of the journal.
@@ -62,6 +89,10 @@ fn catch_up(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), redb::Er
         return Ok(());
     }
     tracing::info!(records, "the store takes up what is in its journal");
+    if rows.file.needs_rebuild() {
+        // A `complete` in the journal is older than the rebuild, and must not erase the ranges that it has lost.
+        changes.entry(Table::Node).or_default().remove(LOST_KEY);
+    }
     if is_some_lost {
         tracing::error!("a write in the journal is damaged: nobody knows what it changed");
         changes.entry(Table::Node).or_default().extend([own_row(LOST_KEY, Vec::new())]);
@@ -99,9 +130,6 @@ fn own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChanges>, 
 }
 
 /// The node's own rows, and whether a copy of them was damaged. That copy is written anew from the whole one.
-///
-/// A damaged key would mislead later writes, so the table is replaced. The old one is only renamed: removing it
-/// would free the pages that it points to, and a damaged pointer may lead into another table.
 fn mend_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenError> {
     let is_whole = |rows: &TableChanges| rows.values().all(Option::is_some);
     let copies = (own_rows(database, RowCopy::Table)?, own_rows(database, RowCopy::Mirror)?);
@@ -117,9 +145,7 @@ fn mend_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenError>
     tracing::warn!("a row about this node is damaged on this disk, and is mended from its copy");
     let mend = || -> Result<(), redb::Error> {
         let transaction = begin_durable(database)?;
-        let aside = format!("damaged_{}", transaction.list_tables()?.count());
-        let aside = TableDefinition::<&[u8], &[u8]>::new(&aside);
-        transaction.rename_table(damaged.definition(Table::Node), aside)?;
+        rebuild::set_aside(&transaction, damaged.definition(Table::Node))?;
         mirror::put_rows(&transaction, &rows)?;
         Ok(transaction.commit()?)
     };

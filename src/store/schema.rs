@@ -4,6 +4,7 @@ use super::database::{begin_durable, definition, open_error};
 use super::disk::GuardedFile;
 use super::journal::{Journal, JournalPosition, SegmentNumber};
 use super::memtable::{RowValue, TableChanges};
+use super::paged_file::HEADERS_BYTES;
 use super::record::PAGE;
 use super::{OpenError, Table, mirror};
 use redb::{Database, ReadableDatabase, TableHandle};
@@ -19,7 +20,8 @@ const SCHEMA_VERSION: u32 = 7;
 const JOURNAL_KEY: &[u8] = b"journal";
 /// With a closed segment's number behind it, the row that says how many of its bytes are in use.
 const SEGMENT_KEY: &[u8] = b"segment/";
-/// The row that exists once a write was lost with a damaged record of the journal.
+/// The row that exists once something was lost: with damaged pages, whose ranges of keys it lists, or with a damaged
+/// record of the journal, and then it is empty.
 pub(super) const LOST_KEY: &[u8] = b"lost-write";
 /// The tag of all these rows.
 const TAG: u8 = 1;
@@ -74,8 +76,7 @@ fn check_schema(own: &TableChanges) -> Result<(), OpenError> {
 
 /// Until redb's first commit a file is no longer than this.
 const UNBORN_BYTES_MAX: u64 = 256 << 10;
-/// redb's header, the only page it writes before the first commit; its magic number comes last.
-const HEADER_PAGE_BYTES: usize = 4096;
+/// redb writes only its header before the first commit, and the magic number at its start last.
 const MAGIC_BYTES: usize = 9;
 
 /// A power cut while redb made the file leaves one without its magic number, which redb refuses to open.
@@ -88,7 +89,7 @@ pub(super) fn restart_unfinished_birth(file: &GuardedFile) -> Result<(), OpenErr
     let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
     file.read(0, &mut bytes)?;
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    let (header, pages) = bytes.split_at(HEADER_PAGE_BYTES.min(bytes.len()));
+    let (header, pages) = bytes.split_at(bytes.len().min(HEADERS_BYTES as usize));
     if is_zero(&header[..MAGIC_BYTES.min(header.len())]) && is_zero(pages) {
         file.set_len(0)?;
         file.sync()?;

@@ -199,8 +199,10 @@ async fn another_schema_is_refused_with_the_remedy() {
 async fn a_table_that_should_be_there_is_not_made_anew() {
     let home = Home::new();
     home.start(0).close().await;
-    let [path, _] = home.files();
-    let file = redb::Database::open(path).unwrap();
+    let [tables, journal] = disk::GuardedFile::both(&*home.disk(), 0);
+    drop(journal);
+    let tables = paged_file::PagedFile::open(tables).unwrap();
+    let file = redb::Database::builder().create_with_backend(tables).unwrap();
     let write = file.begin_write().unwrap();
     let table = redb::TableDefinition::<&[u8], &[u8]>::new("acceptors");
     assert!(write.delete_table(table).unwrap());

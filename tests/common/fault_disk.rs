@@ -83,6 +83,8 @@ struct State {
     fail_sync: bool,
     fail_writes: bool,
     fail_journal_reads: bool,
+    /// An offset in the tables' file that cannot be read.
+    bad_sector: Option<u64>,
     hold_sync: bool,
     syncs_held: usize,
     cap: Option<u64>,
@@ -191,6 +193,11 @@ impl FaultDisk {
     /// Whether reads of the journal fail with EIO.
     pub fn fail_journal_reads(&self, fail: bool) {
         self.lock().fail_journal_reads = fail;
+    }
+
+    /// Reads of the tables that include this offset fail with EIO, until a write there remaps the sector.
+    pub fn fail_table_reads_at(&self, offset: u64) {
+        self.lock().bad_sector = Some(offset);
     }
 
     /// The size of the disk in bytes; `None`: unlimited.
@@ -418,7 +425,8 @@ impl BlockFile for FaultFile {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let state = self.0.lock();
-        if state.fail_journal_reads && self.1 == 1 {
+        let is_hit = |at| (offset..offset + out.len() as u64).contains(&at);
+        if [state.bad_sector.is_some_and(is_hit), state.fail_journal_reads][self.1] {
             return Err(io::Error::other("EIO on read"));
         }
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
@@ -434,6 +442,9 @@ impl BlockFile for FaultFile {
         if state.fail_writes {
             return Err(io::Error::other("EIO on write"));
         }
+        state
+            .bad_sector
+            .take_if(|at| self.1 == 0 && (offset..offset + bytes.len() as u64).contains(at));
         let new = state.files[self.1].new_blocks(offset, bytes.len());
         let needed = (new.len() * BLOCK) as u64;
         state.is_out_of_room =

@@ -207,7 +207,7 @@ pub const METRICS: &[Metric] = &[
     metric("tertulia_store_full", Gauge, Count, &[],
         "1 while the disk is full up to its reserve, and stores nothing that is sent."),
     metric("tertulia_metadata_damaged", Gauge, Count, &[],
-        "1 if rows about users, names or the node itself were found damaged since the node started."),
+        "1 if pages of the tables or rows about users, names or the node were found damaged since the node started."),
     metric("tertulia_streams_damaged", Gauge, Count, &[],
         "Queues and topics that are damaged on this disk: they are copied anew where others have them."),
     metric("tertulia_payload_cache_bytes", Gauge, Bytes, &[],

@@ -71,6 +71,15 @@ impl Damaged {
         Ok(Arc::new(Self { streams: Mutex::new(streams), count, to_copy: AtomicU64::new(0) }))
     }
 
+    /// Notes streams that lost rows while the store was opened. Returns the writes that make this durable.
+    #[must_use]
+    pub fn note_lost(&self, streams: &[Generation]) -> Vec<RowOp> {
+        for stream in streams {
+            self.note(*stream);
+        }
+        streams.iter().copied().map(mark).collect()
+    }
+
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<Generation, Stage>) -> T) -> T {
         let mut streams: MutexGuard<'_, _> =
             self.streams.lock().unwrap_or_else(PoisonError::into_inner);

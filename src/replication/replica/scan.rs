@@ -1,8 +1,8 @@
 //! Reading streams from the disk. Blocking: callers run it where that is allowed.
 
 use super::rows::{
-    is_short_lived, marked_dot, message_key, open_key, open_of, place_of, reader_of, reason_key,
-    reason_of, set_key, sized_name, whole, whole_of_reader,
+    TAG, is_short_lived, marked_dot, message_key, open_key, open_of, place_of, reader_of,
+    reason_key, reason_of, set_key, sized_name, whole, whole_of_reader,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -71,8 +71,8 @@ fn walk(
                     each(&key, Some(&row))?;
                     from = Bound::Excluded(key);
                 }
-                // The key of a damaged row may be wrong, so it does not tell where to go on.
                 Err(_) if key.starts_with(&stream.0) => each(&key, None)?,
+                // The row belongs to a neighbor: the store verifies keys, and a damaged one fails the scan.
                 Err(_) => {}
             }
         }
@@ -339,8 +339,15 @@ pub fn reason(
     }
 }
 
+/// The write after which a stream's sizes are no longer trusted: it is loaded from the messages that are left.
+#[must_use]
+pub fn distrust_sizes(stream: Generation) -> RowOp {
+    // No row of sizes has this key, so `load_sizes` takes it for a damaged one.
+    RowOp::Put { table: Table::Sizes, key: stream.0.to_vec(), tag: TAG, bytes: Vec::new() }
+}
+
 /// The tables with rows of streams, in the order of deletion: the stream's own rows go last.
-const OF_STREAMS: [Table; 8] = [
+pub const OF_STREAMS: [Table; 8] = [
     Table::Messages,
     Table::Sizes,
     Table::Open,
@@ -469,7 +476,7 @@ pub fn streams(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::replica::rows::{TAG, sizes_key};
+    use crate::replica::rows::sizes_key;
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{Boot, NodeId};
     use tertulia_protocol::crdt::dot::Dot;
@@ -568,11 +575,12 @@ mod tests {
         assert_eq!(delete(&store).await, 9);
     }
 
-    /// A search for the damaged key does not find its row until the neighbours are gone.
+    /// With a flipped bit in its first bytes, the key seems to belong to another stream.
     #[tokio::test]
-    async fn r13_a_row_whose_key_is_damaged_holds_up_no_deletion() {
+    async fn r13_a_row_whose_key_is_damaged_is_not_taken_for_absent() {
         let RowOp::Put { key, .. } = message(2) else { unreachable!() };
-        let (_file, store) = damaged(&key, STREAM.0.len()).await;
-        assert!(delete(&store).await > 6, "it took more than one go");
+        let (_file, store) = damaged(&key, 7).await;
+        let walked = walk(&store, Table::Messages, STREAM, |_, _| Ok(()));
+        assert!(walked.is_err_and(|error| error.is_damage()));
     }
 }

@@ -84,7 +84,8 @@ pub(crate) fn stream(catalog: &Catalog, generation: Generation) -> Option<(Strea
 }
 
 /// The name of the queue or topic of a stream, for operators; empty: it has no record.
-pub(crate) fn name(catalog: &Catalog, generation: Generation) -> String {
+#[must_use]
+pub fn name(catalog: &Catalog, generation: Generation) -> String {
     let (key, _) = catalog.stream_by_generation(generation).unzip();
     key.map(|key| String::from_utf8_lossy(&key.name).into_owned()).unwrap_or_default()
 }

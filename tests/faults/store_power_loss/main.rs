@@ -2,6 +2,7 @@
 //! no space left.
 #![allow(clippy::unwrap_used)]
 
+mod damaged_pages;
 #[path = "../../common/eventually.rs"]
 mod eventually;
 #[path = "../../common/fault_disk.rs"]
@@ -434,7 +435,7 @@ async fn a_flipped_bit_gives_corrupt_or_a_refusal_never_a_wrong_answer() {
         store.close().await;
     }
     println!("{FLIPS} flipped bits: {found:?}");
-    assert!(found.corrupt > 20, "{found:?}");
+    assert!(found.corrupt > 20 && found.damaged > 20, "{found:?}");
 }
 
 /// The damaged row is of the last commit or of an earlier one, and the store was not closed.

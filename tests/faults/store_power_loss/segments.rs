@@ -136,7 +136,7 @@ async fn r9_on_a_full_disk_new_messages_take_the_room_that_old_ones_left_in_the_
         .unwrap();
     let has_room = async || store.admit(WriteClass::Growth, 1 << 20).is_ok();
     crate::eventually::eventually("room", std::time::Duration::from_secs(30), has_room).await;
-    for first in (1_000..16_000).step_by(50) {
+    for first in (1_000..13_000).step_by(50) {
         commit(&store, (first..first + 50).map(message)).await;
     }
 }

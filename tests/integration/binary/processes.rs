@@ -224,6 +224,7 @@ async fn a_node_that_is_told_to_end_while_it_starts_closes_its_store() {
     let pid = rustix::process::Pid::from_raw(i32::try_from(node.id()).unwrap()).unwrap();
     kill(pid, rustix::process::Signal::TERM);
     assert!(node.wait().unwrap().success());
-    // Opened read-only, redb refuses a file that needs a repair.
-    redb::ReadOnlyDatabase::open(folder.path().join("store/tables.redb")).unwrap();
+    // The tenth byte of redb's header has a flag that only a clean close clears.
+    let tables = std::fs::read(folder.path().join("store/tables.redb")).unwrap();
+    assert_eq!((&tables[..4], tables[9] & 2), (&b"redb"[..], 0));
 }

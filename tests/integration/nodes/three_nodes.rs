@@ -1,6 +1,8 @@
 //! Three whole nodes, started as production starts them, joined by mTLS over TCP.
 #![allow(clippy::unwrap_used)]
 
+mod damaged_disks;
+
 use super::common::eventually::eventually;
 use super::common::fault_disk::FaultDisk;
 use super::common::one::{HERE, PASSWORD};

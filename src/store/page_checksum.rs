@@ -1,0 +1,172 @@
+//! The checksum of one page of redb, which covers the page's address and length as well as its content.
+//!
+//! Values carry checksums of their own (`codec`), and a damaged value should cost its row and no other. So a leaf with
+//! rows gets a second checksum over everything before its values: the row count, the offsets and the keys. This is the
+//! only place that knows redb's leaf format. If that format changes, a damaged value counts as a damaged page.
+
+use super::codec;
+
+/// Bytes of an encoded [`PageChecksum`].
+pub(super) const CHECKSUM_BYTES: usize = 16;
+/// The first byte of a leaf.
+const LEAF: u8 = 1;
+/// The unused end of other pages is found in steps of this size.
+const ZEROS: [u8; 64] = [0; 64];
+
+/// The checksum of the first `len` bytes of a page. A `len` of 0 matches nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Prefix {
+    len: u32,
+    crc: u32,
+}
+
+impl Prefix {
+    fn of(offset: u64, page: &[u8], len: usize) -> Self {
+        let address = (u128::from(offset) << 64 | page.len() as u128).to_le_bytes();
+        Self { len: len as u32, crc: crc32c::crc32c_append(crc32c::crc32c(&address), &page[..len]) }
+    }
+
+    fn matches(self, offset: u64, page: &[u8]) -> bool {
+        let len = self.len as usize;
+        (1..=page.len()).contains(&len) && Self::of(offset, page, len) == self
+    }
+}
+
+/// What a page is verified against.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PageChecksum {
+    /// All bytes that are in use.
+    used: Prefix,
+    /// The bytes before the values, if the page is a leaf with rows.
+    keys: Prefix,
+}
+
+impl PageChecksum {
+    /// The checksum of a page that is written at `offset`.
+    pub(super) fn of(offset: u64, page: &[u8]) -> Self {
+        // redb's own leaves, such as the directory of tables, have no value with a checksum.
+        let leaf = Leaf::parse(page).filter(|leaf| leaf.intact_rows().any(|is_intact| is_intact));
+        if let Some(Leaf { keys_end, values_end, .. }) = leaf {
+            let [used, keys] = [values_end, keys_end].map(|len| Prefix::of(offset, page, len));
+            return Self { used, keys };
+        }
+        let unused = page.rchunks_exact(ZEROS.len()).take_while(|chunk| **chunk == ZEROS).count();
+        let used = (page.len() - unused * ZEROS.len()).max(1);
+        Self { used: Prefix::of(offset, page, used), keys: Prefix::default() }
+    }
+
+    /// Whether redb may use a page that was read at `offset`: it is intact, or only values are damaged. If so, its
+    /// unused end is zeroed, because no checksum covers it.
+    pub(super) fn verify(self, offset: u64, page: &mut [u8]) -> bool {
+        // An older version of a leaf may have the same keys. All of its rows are intact, which gives it away.
+        let has_damaged_row = |leaf: Leaf| leaf.intact_rows().any(|is_intact| !is_intact);
+        let is_usable = self.used.matches(offset, page)
+            || (self.keys.matches(offset, page)
+                && Leaf::parse(page).is_some_and(|leaf| {
+                    leaf.values_end == self.used.len as usize && has_damaged_row(leaf)
+                }));
+        if is_usable {
+            page[self.used.len as usize..].fill(0);
+        }
+        is_usable
+    }
+
+    /// The stored form: length and CRC-32C of the used bytes, then of the keys, each in four bytes, little endian.
+    pub(super) fn to_bytes(self) -> [u8; CHECKSUM_BYTES] {
+        let fields = [self.keys.crc, self.keys.len, self.used.crc, self.used.len];
+        fields.into_iter().fold(0, |all, field| all << 32 | u128::from(field)).to_le_bytes()
+    }
+
+    pub(super) fn from_bytes(bytes: [u8; CHECKSUM_BYTES]) -> Self {
+        let field = |index: u32| (u128::from_le_bytes(bytes) >> (32 * index)) as u32;
+        let [used, keys] = [0, 2].map(|at| Prefix { len: field(at), crc: field(at + 1) });
+        Self { used, keys }
+    }
+}
+
+/// A leaf whose keys and values vary in size: its type, a spare byte, the row count in two bytes, the end of each key
+/// and then of each value in four bytes, the keys, the values.
+#[derive(Clone, Copy)]
+struct Leaf<'a> {
+    page: &'a [u8],
+    count: usize,
+    keys_end: usize,
+    values_end: usize,
+}
+
+impl<'a> Leaf<'a> {
+    fn parse(page: &'a [u8]) -> Option<Self> {
+        let [LEAF, _, low, high] = *page.first_chunk::<4>()? else { return None };
+        let count = usize::from(u16::from_le_bytes([low, high]));
+        let leaf = Self { page, count, keys_end: 0, values_end: 0 };
+        let (keys_end, values_end) = (leaf.start(count)?, leaf.start(2 * count)?);
+        (keys_end <= values_end && values_end <= page.len()).then_some(Self {
+            keys_end,
+            values_end,
+            ..leaf
+        })
+    }
+
+    /// Where an item starts. The keys are items `0..count`, and the values follow.
+    fn start(self, item: usize) -> Option<usize> {
+        if item == 0 {
+            return Some(4 + 8 * self.count);
+        }
+        Some(u32::from_le_bytes(*self.page.get(4 * item..)?.first_chunk()?) as usize)
+    }
+
+    fn item(self, item: usize) -> Option<&'a [u8]> {
+        self.page.get(self.start(item)?..self.start(item + 1)?)
+    }
+
+    /// For each row, whether its own checksum holds.
+    fn intact_rows(self) -> impl Iterator<Item = bool> {
+        let parse = move |row| codec::parse(self.item(row)?, self.item(self.count + row)?);
+        (0..self.count).map(move |row| parse(row).is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OFFSET: u64 = 8_192;
+    const KEYS_END: usize = 15;
+
+    /// A leaf with one row.
+    fn leaf(value: &[u8; 5]) -> Vec<u8> {
+        let mut page = [&[LEAF, 0, 1, 0, 15, 0, 0, 0, 25, 0, 0, 0][..], b"key", &[0; 10]].concat();
+        codec::encode_into(&mut page[KEYS_END..], b"key", 1, value);
+        page.resize(128, 0);
+        page
+    }
+
+    #[test]
+    fn only_a_flip_before_the_values_costs_the_page() {
+        let page = leaf(b"value");
+        let checksum = PageChecksum::from_bytes(PageChecksum::of(OFFSET, &page).to_bytes());
+        for bit in 0..page.len() * 8 {
+            let mut flipped = page.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(checksum.verify(OFFSET, &mut flipped), bit / 8 >= KEYS_END, "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn zeroed_moved_and_outdated_pages_are_rejected() {
+        let checksum = PageChecksum::of(OFFSET, &leaf(b"newer"));
+        assert!(!checksum.verify(OFFSET, &mut [0; 128]));
+        assert!(!checksum.verify(2 * OFFSET, &mut leaf(b"newer")));
+        assert!(!checksum.verify(OFFSET, &mut leaf(b"older")));
+        assert!(!PageChecksum::from_bytes([0; CHECKSUM_BYTES]).verify(OFFSET, &mut [0; 128]));
+    }
+
+    #[test]
+    fn golden_bytes_of_a_page_checksum() {
+        let page = leaf(b"value");
+        let address = [128, 0, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0, 0, 0, 0, 0];
+        let crc = |len: usize| crc32c::crc32c(&[&address, &page[..len]].concat()).to_le_bytes();
+        let golden = [[25, 0, 0, 0], crc(25), [15, 0, 0, 0], crc(15)].concat();
+        assert_eq!(PageChecksum::of(OFFSET, &page).to_bytes()[..], golden);
+    }
+}

@@ -1,0 +1,312 @@
+//! The file of the tables as redb sees it: every page is verified when it is read [R8].
+//!
+//! The file starts with two blocks that each hold a copy of the header. Groups follow: two copies of a block of
+//! checksums, then the 256 blocks of redb that they cover.
+//!
+//! A power loss causes no false alarm. redb never overwrites a page that a durable commit refers to, and syncs new
+//! pages before the header that refers to them. Their checksums are written before that sync. A header shares one
+//! sector with its checksum.
+//!
+//! A damaged page is reported by unwinding with a [`DamagedPage`], which callers of redb catch as they catch its
+//! panics. An I/O error would make redb fail every later operation, including reads of intact pages.
+
+use super::OpenError;
+use super::disk::GuardedFile;
+use super::page_checksum::{CHECKSUM_BYTES, PageChecksum};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::{Bound, Range};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use thiserror::Error;
+
+const BLOCK: u64 = 4_096;
+/// Copies of the header, and of each block of checksums.
+const COPIES: u64 = 2;
+/// Bytes of the file before the first group.
+pub(super) const HEADERS_BYTES: u64 = COPIES * BLOCK;
+/// Blocks of redb in a group.
+const GROUP_BLOCKS: u64 = BLOCK / CHECKSUM_BYTES as u64;
+/// The most bytes that redb's header may have. It has 320.
+const REDB_HEADER_BYTES: usize = 496;
+/// Bytes of an encoded [`Header`]: one sector.
+const HEADER_BYTES: usize = 512;
+/// A page counts as damaged once this many reads have failed in a row.
+const READ_ATTEMPTS: usize = 3;
+
+/// The payload with which a read of a damaged page unwinds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("the page at byte {} of tables.redb is damaged or unreadable", position(*.0))]
+pub(super) struct DamagedPage(u64);
+
+/// The first sector of the file.
+#[derive(Debug)]
+struct Header {
+    redb: [u8; REDB_HEADER_BYTES],
+    /// The file's length as redb sees it. If redb saw a truncated file, it would reuse pages that are still referenced.
+    len: u64,
+    /// A damaged page was found, and the tables have not been rebuilt since.
+    needs_rebuild: bool,
+}
+
+impl Header {
+    fn encode(&self) -> Vec<u8> {
+        let flags = [u8::from(self.needs_rebuild), 0, 0, 0];
+        let mut bytes = [&self.redb[..], &self.len.to_le_bytes(), &flags].concat();
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    fn read(file: &GuardedFile, copy: u64) -> io::Result<Option<Self>> {
+        let mut sector = [0; HEADER_BYTES];
+        match file.read(copy * BLOCK, &mut sector) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+            read => read.map(|()| Self::decode(&sector)),
+        }
+    }
+
+    fn decode(sector: &[u8]) -> Option<Self> {
+        let (bytes, crc) = sector.split_last_chunk()?;
+        let (redb, rest) = bytes.split_first_chunk()?;
+        let (len, flags) = rest.split_first_chunk()?;
+        let (len, needs_rebuild) = (u64::from_le_bytes(*len), *flags.first()? != 0);
+        let is_intact = crc32c::crc32c(bytes) == u32::from_le_bytes(*crc);
+        is_intact.then_some(Self { redb: *redb, len, needs_rebuild })
+    }
+}
+
+/// Pages by their offsets in redb.
+#[derive(Debug, Default)]
+struct Pages {
+    /// Checksums that the next sync writes: about one for each page of a transaction.
+    unwritten: BTreeMap<u64, PageChecksum>,
+    /// Pages that are not read again, because a failing disk can take seconds for each attempt.
+    damaged: BTreeSet<u64>,
+}
+
+/// redb's storage backend. Clones are the same file.
+#[derive(Clone, Debug)]
+pub(super) struct PagedFile {
+    file: GuardedFile,
+    header: Arc<Mutex<Header>>,
+    pages: Arc<Mutex<Pages>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Where the group of one of redb's offsets starts in the file, and which of its blocks the offset is in.
+fn locate(offset: u64) -> (u64, u64) {
+    // redb's first block is its header.
+    let block = (offset / BLOCK).saturating_sub(1);
+    (HEADERS_BYTES + block / GROUP_BLOCKS * (COPIES + GROUP_BLOCKS) * BLOCK, block % GROUP_BLOCKS)
+}
+
+/// Where a block of redb is in the file.
+fn position(offset: u64) -> u64 {
+    let (group, block) = locate(offset);
+    group + (COPIES + block) * BLOCK
+}
+
+/// Where a copy of a page's checksum is in the file.
+fn checksum_position(offset: u64, copy: u64) -> u64 {
+    let (group, block) = locate(offset);
+    group + copy * BLOCK + block * CHECKSUM_BYTES as u64
+}
+
+/// The length of the file for a length that redb sees.
+fn file_len(len: u64) -> u64 {
+    if len <= BLOCK { HEADERS_BYTES } else { position(len - 1) + BLOCK }
+}
+
+/// The parts of a page, each with its position in the file. Only a page larger than a group has several.
+fn parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+    let mut done = 0;
+    std::iter::from_fn(move || {
+        let (start, at) = (done, offset + done as u64);
+        done = len.min(start + ((GROUP_BLOCKS - locate(at).1) * BLOCK) as usize);
+        (start < len).then(|| (position(at), start..done))
+    })
+}
+
+impl PagedFile {
+    /// Opens the file, which may be empty.
+    pub(super) fn open(file: GuardedFile) -> Result<Self, OpenError> {
+        let mut header = Header { redb: [0; REDB_HEADER_BYTES], len: 0, needs_rebuild: false };
+        if file.len()? > 0 {
+            // The copies differ only after a crash before their sync, and then either one is valid.
+            header = match Header::read(&file, 0) {
+                Ok(Some(header)) => header,
+                first => {
+                    let second = Header::read(&file, 1)?;
+                    let second = if second.is_some() { second } else { first? };
+                    let why = "tables.redb has no valid header: it is damaged, or from an older build or another program";
+                    let second = second.ok_or_else(|| OpenError::NotAStore(why.to_owned()))?;
+                    tracing::warn!("the header of tables.redb is damaged; using its second copy");
+                    second
+                }
+            };
+            if file.len()? < file_len(header.len) {
+                // Pages that were cut off read as zeros, and fail their checksums.
+                file.set_len(file_len(header.len))?;
+            }
+        }
+        Ok(Self { file, header: Arc::new(Mutex::new(header)), pages: Arc::default() })
+    }
+
+    /// Whether a damaged page was found, by this process or an earlier one, since the tables were last rebuilt.
+    pub(super) fn needs_rebuild(&self) -> bool {
+        lock(&self.header).needs_rebuild
+    }
+
+    /// Records durably whether the tables need a rebuild.
+    pub(super) fn set_needs_rebuild(&self, needs_rebuild: bool) -> io::Result<()> {
+        if self.needs_rebuild() == needs_rebuild {
+            return Ok(());
+        }
+        self.change_header(|header| header.needs_rebuild = needs_rebuild)?;
+        self.file.sync()
+    }
+
+    fn change_header(&self, change: impl FnOnce(&mut Header)) -> io::Result<()> {
+        let mut header = lock(&self.header);
+        change(&mut header);
+        let sector = header.encode();
+        (0..COPIES).try_for_each(|copy| self.file.write(copy * BLOCK, &sector))
+    }
+
+    fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
+        parts(offset, page.len()).try_for_each(|(at, part)| self.file.read(at, &mut page[part]))?;
+        let mismatch = || io::Error::other("checksum mismatch");
+        let unwritten = lock(&self.pages).unwritten.get(&offset).copied();
+        if let Some(checksum) = unwritten {
+            return checksum.verify(offset, page).then_some(()).ok_or_else(mismatch);
+        }
+        let mut verify = |copy| -> io::Result<PageChecksum> {
+            let mut bytes = [0; CHECKSUM_BYTES];
+            self.file.read(checksum_position(offset, copy), &mut bytes)?;
+            let checksum = PageChecksum::from_bytes(bytes);
+            checksum.verify(offset, page).then_some(checksum).ok_or_else(mismatch)
+        };
+        if verify(0).is_err() {
+            let checksum = verify(1)?;
+            tracing::warn!("a page checksum in tables.redb is damaged; using its second copy");
+            lock(&self.pages).unwritten.entry(offset).or_insert(checksum);
+        }
+        Ok(())
+    }
+
+    fn read_page(&self, offset: u64, page: &mut [u8]) -> Result<(), DamagedPage> {
+        let damaged = DamagedPage(offset);
+        if lock(&self.pages).damaged.contains(&offset) {
+            return Err(damaged);
+        }
+        let mut result = self.read_verified(offset, page);
+        for _ in 1..READ_ATTEMPTS {
+            result = result.or_else(|_| self.read_verified(offset, page));
+        }
+        let Err(error) = result else { return Ok(()) };
+        tracing::error!(%error, "{damaged}; the store rebuilds its tables when the node starts");
+        lock(&self.pages).damaged.insert(offset);
+        // If this write fails, the next process finds the page again.
+        let _ = self.set_needs_rebuild(true);
+        Err(damaged)
+    }
+
+    /// Writes the checksums of new pages, with one call for each run of adjacent ones.
+    fn write_checksums(&self) -> io::Result<()> {
+        let mut pages = lock(&self.pages);
+        let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
+        for (offset, checksum) in &pages.unwritten {
+            let at = checksum_position(*offset, 0);
+            match runs.last_mut() {
+                Some((start, run)) if *start + run.len() as u64 == at => {
+                    run.extend_from_slice(&checksum.to_bytes());
+                }
+                _ => runs.push((at, checksum.to_bytes().to_vec())),
+            }
+        }
+        for (at, run) in runs {
+            (0..COPIES).try_for_each(|copy| self.file.write(at + copy * BLOCK, &run))?;
+        }
+        pages.unwritten.clear();
+        Ok(())
+    }
+}
+
+impl redb::StorageBackend for PagedFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(lock(&self.header).len)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if offset < BLOCK {
+            let (header, start) = (lock(&self.header), offset as usize);
+            let bytes = header.redb.get(start..start + out.len());
+            out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
+            return Ok(());
+        }
+        match self.read_page(offset, out) {
+            Ok(()) => Ok(()),
+            // Unwinding a second time would abort the process.
+            Err(damaged) if std::thread::panicking() => Err(io::Error::other(damaged)),
+            Err(damaged) => std::panic::resume_unwind(Box::new(damaged)),
+        }
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(file_len(len))?;
+        lock(&self.header).len = len;
+        lock(&self.pages).unwritten.retain(|offset, _| *offset < len);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.write_checksums()?;
+        self.file.sync()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if offset == 0 && data.len() <= REDB_HEADER_BYTES {
+            return self.change_header(|header| header.redb[..data.len()].copy_from_slice(data));
+        }
+        if offset == 0 || !offset.is_multiple_of(BLOCK) {
+            return Err(io::Error::other("redb wrote something other than its header or a page"));
+        }
+        parts(offset, data.len()).try_for_each(|(at, part)| self.file.write(at, &data[part]))?;
+        let checksum = PageChecksum::of(offset, data);
+        let mut pages = lock(&self.pages);
+        pages.unwritten.insert(offset, checksum);
+        pages.damaged.remove(&offset);
+        Ok(())
+    }
+
+    // The file itself is locked (see `FileDisk`): redb asks for nothing finer from one process.
+    fn try_lock_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<bool, redb::BackendError> {
+        Err(redb::BackendError::Unsupported)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_positions_in_the_file() {
+        let blocks = [1, 256, 257].map(|block| position(block * BLOCK) / BLOCK);
+        assert_eq!(blocks, [4, 259, 262]);
+        assert_eq!([0, 1].map(|copy| checksum_position(2 * BLOCK, copy)), [8_208, 12_304]);
+        assert_eq!(file_len(257 * BLOCK), 260 * BLOCK);
+        let parts: Vec<_> = parts(BLOCK, 2 << 20).collect();
+        assert_eq!(parts, [(4 * BLOCK, 0..1 << 20), (262 * BLOCK, 1 << 20..2 << 20)]);
+    }
+
+    #[test]
+    fn golden_bytes_of_the_header() {
+        let sector =
+            Header { redb: [7; REDB_HEADER_BYTES], len: 258, needs_rebuild: true }.encode();
+        assert_eq!(sector[495..508], [7, 2, 1, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]);
+        assert_eq!(sector[508..], crc32c::crc32c(&sector[..508]).to_le_bytes());
+        assert!(Header::decode(&[0; HEADER_BYTES]).is_none());
+    }
+}

@@ -1,0 +1,88 @@
+//! Whole nodes whose files are damaged while they are stopped.
+
+use super::{Cluster, STREAM};
+use crate::common::eventually::eventually;
+use crate::common::fault_disk::FaultDisk;
+use crate::common::rows::{offsets_of, stored_rows};
+use crate::common::three::put_queue;
+use crate::common::whole::Cluster as Whole;
+use std::time::Duration;
+use tertulia_base::limits::OPERATION_TIME;
+use tertulia_base::rng::SystemRng;
+use tertulia_node::StartError;
+use tertulia_node::config::Settings;
+use tertulia_security::{DataKey, Keys};
+use tertulia_store::Table;
+
+const MESSAGES: usize = 10;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A cluster of `count` nodes, each of which has all messages of the queue.
+async fn with_messages(count: usize) -> Cluster {
+    let whole = Whole::of(count).await;
+    let keys = Keys::derive(&whole.secret(), &Settings::default().cluster.name);
+    let wrapped = keys.wrap(STREAM, &DataKey::generate(&SystemRng), &SystemRng);
+    put_queue(whole.node(0).registers(), STREAM, &wrapped, 600).await;
+    let cluster = Cluster { whole, wrapped };
+    for n in 0..MESSAGES {
+        cluster.send(0, &format!("message {n}"), true).await;
+    }
+    cluster
+}
+
+/// Flips a bit near the value of a table's first row, in each copy of its page. `shift` 0 hits the value, and -1 the
+/// last key of the page.
+fn flip(disk: &FaultDisk, table: Table, shift: isize) {
+    let image = disk.image();
+    for at in offsets_of(&image, &stored_rows(&image, table)[0]) {
+        disk.flip(at.checked_add_signed(shift).unwrap(), 1);
+    }
+}
+
+/// Damages a page of a node, lets the node run into it, and restarts the node so that it rebuilds its tables.
+async fn lose_page(cluster: &mut Cluster, at: usize, table: Table) {
+    cluster.stop_node(at).await;
+    flip(&cluster.disks[at], table, -1);
+    cluster.start_node(at).await;
+    let coordinator = &cluster.node(at).replication().coordinator;
+    assert!(coordinator.replica().cell(STREAM).await.is_err(), "{table:?}");
+    assert_eq!(coordinator.ailments().damaged_streams, 1);
+    cluster.stop_node(at).await;
+    cluster.start_node(at).await;
+    assert!(cluster.node(at).replication().coordinator.ailments().had_damaged_metadata);
+}
+
+/// Without its sizes, a replica would take all messages for settled, and tell the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_g18_a_queue_that_lost_a_page_is_copied_from_the_other_replicas() {
+    let mut cluster = with_messages(3).await;
+    lose_page(&mut cluster, 2, Table::Sizes).await;
+    let replica = cluster.node(2).replication().coordinator.replica().clone();
+    assert!(!replica.is_sound(STREAM));
+    eventually("its rows are removed", PATIENCE, async || replica.cell(STREAM).await.is_ok()).await;
+    cluster.clocks[2].advance_ms(2 * OPERATION_TIME.as_millis() as u64);
+    eventually("it is copied", PATIENCE, async || replica.is_sound(STREAM)).await;
+    assert_eq!(replica.count_loaded(STREAM), Some(MESSAGES as u64));
+    cluster.stop_node(0).await;
+    assert_eq!(cluster.receive(cluster.node(2)).await.unwrap().len(), MESSAGES);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_a_sole_member_that_lost_a_page_serves_what_is_intact() {
+    let mut cluster = with_messages(1).await;
+    lose_page(&mut cluster, 0, Table::Sizes).await;
+    cluster.stop_node(0).await;
+    flip(&cluster.disks[0], Table::Records, -1);
+    cluster.start_node(0).await;
+    cluster.send(0, "later", true).await;
+    assert_eq!(cluster.receive_up_to(cluster.node(0), 20).await.unwrap().len(), MESSAGES + 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_a_member_that_lost_a_page_of_votes_does_not_vote_again() {
+    let mut cluster = with_messages(3).await;
+    cluster.stop_node(2).await;
+    flip(&cluster.disks[2], Table::Acceptors, -1);
+    let started = cluster.try_node(Some(2), &cluster.disks[2], cluster.clocks[2].clone()).await;
+    assert!(matches!(started, Err(StartError::OlderCopy { .. })));
+}
