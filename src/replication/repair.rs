@@ -230,13 +230,14 @@ impl Replica {
     ) -> Result<RepairAnswer, ReplicaRefusal> {
         let (store, stream) = (self.store().clone(), cell.generation);
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+        let copy = (stream, self.is_only_copy(stream));
         let read = move || {
             let (mut kept, mut damaged, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
             for _ in 0..STRIDES_MAX {
                 let places;
                 (places, next) = find()?;
                 for place in places {
-                    match scan::message(&store, stream, place)? {
+                    match scan::payload(&store, copy, place)? {
                         Some(message) => {
                             bytes += message.envelope.sealed.len();
                             kept.push(message);
@@ -253,10 +254,8 @@ impl Replica {
             }
             Ok::<_, scan::LoadError>((kept, damaged, next))
         };
-        let (kept, damaged, next) = blocking(&**self.spawn(), read).await.map_err(|error| {
-            tracing::error!(%error, %stream, "messages for a peer cannot be read");
-            ReplicaRefusal::Overloaded
-        })?;
+        let read = blocking(&**self.spawn(), read).await;
+        let (kept, damaged, next) = read.map_err(|error| self.note_unread(stream, &error))?;
         // The next summary names these holes, so the peer knows that it has to ask other replicas.
         damaged.into_iter().for_each(|place| self.note_hole(cell, place));
         let messages = self.look(cell, |state, now_ms| {
@@ -280,6 +279,9 @@ impl Replica {
     ) -> Result<T, ReplicaRefusal> {
         let _pass = self.parts.layouts.pass();
         self.check_replica(cell.generation)?;
+        if self.damaged().is_unreadable(cell.generation) {
+            return Err(ReplicaRefusal::Damaged);
+        }
         let admission = self.admit(class, bytes)?;
         let (result, ticket, changed, now_ms) = self.look(cell, |stream, now_ms| {
             let (result, changes) = merge(stream, now_ms);

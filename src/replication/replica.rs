@@ -280,6 +280,11 @@ impl Replica {
         stream: &Stream,
         changes: Vec<Change>,
     ) -> Ticket {
+        if self.damaged().is_unreadable(generation) {
+            // Its rows are about to be removed. A late write could leave a context without its messages, which
+            // would then count as settled [R8].
+            return Ticket::failed();
+        }
         if changes.is_empty() {
             // An answer from memory waits until the commits behind that state are durable.
             return self.parts.store.barrier();
@@ -333,13 +338,20 @@ impl Replica {
                 Err(refusal) => Ok(self.refuse(refusal)),
             };
         };
-        let mut answers = Vec::with_capacity(requests.len());
+        let (mut answers, mut tickets) = (Vec::with_capacity(requests.len()), Vec::new());
         for request in requests {
-            let answer = self.act(request, Flush::Now).await.map(|(_, answer)| answer);
-            answers.push(answer.unwrap_or_else(Answer::Refused));
+            let acted = self.act(request, Flush::Now).await;
+            answers.push(acted.map_or_else(Answer::Refused, |(ticket, answer)| {
+                tickets.push(ticket);
+                answer
+            }));
         }
         // Commits are durable in their order: this one is after all of them.
-        self.reply(self.parts.store.barrier(), Answer::Bundle(answers)).await
+        let last = self.parts.store.barrier();
+        for ticket in tickets {
+            ticket.await.map_err(|_| StoreFailed)?;
+        }
+        self.reply(last, Answer::Bundle(answers)).await
     }
 
     async fn act(

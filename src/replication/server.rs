@@ -47,6 +47,19 @@ impl Operations {
         Ok(StreamRef { deadline, ..stream })
     }
 
+    /// Whether a receive failed for a reason that only this replica has, so that the caller should try the next one.
+    fn is_local(&self, stream: &StreamRef, error: &ReceiveError) -> bool {
+        use ReplicaRefusal::{Damaged, DiskFull, NotMember, Overloaded, Stopping};
+        match error {
+            ReceiveError::Refused(Damaged | DiskFull | NotMember | Overloaded | Stopping) => true,
+            // A replica with a full disk may lack messages, and cannot pull them.
+            ReceiveError::NoQuorum | ReceiveError::Refused(_) => {
+                self.replica.store().is_full() || !self.replica.is_sound(stream.generation)
+            }
+            _ => false,
+        }
+    }
+
     async fn try_run(
         self: &Arc<Self>,
         operation: Forwarded,
@@ -70,11 +83,7 @@ impl Operations {
             Forwarded::Receive(target, wanted, requester) => {
                 let stream = self.targeted(target, deadline).await?;
                 let received = self.receive_here(&stream, &wanted, requester).await;
-                let is_stuck =
-                    matches!(received, Err(ReceiveError::NoQuorum | ReceiveError::Refused(_)));
-                if is_stuck && self.replica.store().is_full() {
-                    // This replica may lack messages, and cannot pull them onto a full disk: another one is
-                    // asked.
+                if received.as_ref().is_err_and(|error| self.is_local(&stream, error)) {
                     return Err(ReplicaRefusal::Behind);
                 }
                 Forwardee::Received(received.map(Granted::hand_over))

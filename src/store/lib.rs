@@ -445,7 +445,7 @@ impl Store {
     }
 
     /// Like [`Store::scan`], but with the size of each sound row instead of its bytes. Costs no memory for
-    /// payloads.
+    /// payloads. A payload that the disk fails to read has no size, like a corrupt one.
     ///
     /// # Errors
     /// [`ReadError`], when more than rows is damaged.

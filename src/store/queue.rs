@@ -21,6 +21,13 @@ pub enum Flush {
 #[derive(Debug)]
 pub struct Ticket(pub(super) oneshot::Receiver<u64>);
 
+impl Ticket {
+    /// A ticket that fails, for a write that was not submitted.
+    pub fn failed() -> Self {
+        Self(oneshot::channel().1)
+    }
+}
+
 impl Future for Ticket {
     type Output = Result<u64, StoreClosed>;
 

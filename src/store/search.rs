@@ -19,11 +19,15 @@ pub(super) type FoundRow<T> = (Vec<u8>, Result<T, Corrupt>);
 
 /// What a search keeps of a row: all of it, or its size.
 pub(super) trait RowView: Sized {
+    /// Whether a payload that the disk fails to read counts as corrupt. Otherwise the search fails.
+    const TOLERATES_READ_ERRORS: bool;
     fn of_bytes(tag: u8, bytes: &[u8]) -> Self;
     fn of_row(row: Row) -> Self;
 }
 
 impl RowView for Row {
+    const TOLERATES_READ_ERRORS: bool = false;
+
     fn of_bytes(tag: u8, bytes: &[u8]) -> Self {
         Self { tag, bytes: Bytes::copy_from_slice(bytes) }
     }
@@ -34,6 +38,9 @@ impl RowView for Row {
 }
 
 impl RowView for usize {
+    // Keys are listed in order to delete them, which a bad sector must not prevent.
+    const TOLERATES_READ_ERRORS: bool = true;
+
     fn of_bytes(_: u8, bytes: &[u8]) -> Self {
         bytes.len()
     }
@@ -51,9 +58,13 @@ pub(super) fn load<T: RowView>(
 ) -> Result<Result<T, Corrupt>, ReadError> {
     Ok(match value {
         SoundValue::Here(tag, bytes) => Ok(T::of_bytes(tag, bytes)),
-        SoundValue::InJournal(extent) => codec::decode(key, journal.payload(extent)?.into())
-            .map(T::of_row)
-            .ok_or_else(|| Corrupt { table, key: key.to_vec() }),
+        SoundValue::InJournal(extent) => {
+            let row = match journal.payload(extent) {
+                Err(_) if T::TOLERATES_READ_ERRORS => None,
+                stored => codec::decode(key, stored?.into()),
+            };
+            row.map(T::of_row).ok_or_else(|| Corrupt { table, key: key.to_vec() })
+        }
     })
 }
 

@@ -629,6 +629,11 @@ impl Three {
         self.damage_in(node, Table::Messages).await;
     }
 
+    /// Whether a node's disk fails to read payloads.
+    pub fn fail_reads(&self, node: usize, fail: bool) {
+        self.0.disks[node].fail_journal_reads(fail);
+    }
+
     /// Fills the disk of a node to the last byte, or makes room again.
     pub fn fill(&self, node: usize, is_full: bool) {
         self.0.disks[node].set_cap(is_full.then_some(0));

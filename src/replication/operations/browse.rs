@@ -271,10 +271,8 @@ impl Operations {
         // What is queued for the disk must be on it before the disk is asked.
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
         let read = move || scan::places(&store, generation, reader, after, limit);
-        blocking(&**self.replica.spawn(), read).await.map_err(|error| {
-            tracing::error!(%error, stream = %generation, "a stream cannot be read");
-            ReplicaRefusal::Overloaded
-        })
+        let read = blocking(&**self.replica.spawn(), read).await;
+        read.map_err(|error| self.replica.note_unread(generation, &error))
     }
 
     /// Where these messages are, as far as they are known here.

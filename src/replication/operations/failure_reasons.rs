@@ -55,16 +55,16 @@ impl Operations {
         let read = move || {
             let of = |(dot, told): (Dot, bool)| {
                 if !told {
-                    return None;
+                    return Ok(None);
                 }
-                scan::reason(&store, generation, reader, dot).unwrap_or_else(|error| {
-                    tracing::error!(%error, stream = %generation, "a reason cannot be read");
-                    None
-                })
+                scan::reason(&store, generation, reader, dot)
             };
-            wanted.into_iter().zip(told).map(of).collect::<Vec<_>>()
+            wanted.into_iter().zip(told).map(of).collect::<Result<Vec<_>, _>>()
         };
-        let sealed = blocking(&**self.replica.spawn(), read).await;
+        let sealed = blocking(&**self.replica.spawn(), read).await.unwrap_or_else(|error| {
+            self.replica.note_unread(generation, &error.into());
+            vec![None; dots.len()]
+        });
         let bound = bound(stream, reader);
         let open = |(dot, sealed): (&Dot, Option<Bytes>)| {
             let plain = open_reason(&stream.key, dot, &bound, &sealed?);

@@ -95,6 +95,7 @@ impl Operations {
         if store.barrier().await.is_err() {
             return (Vec::new(), None);
         }
+        let copy = (generation, self.replica.is_only_copy(generation));
         let read = move || {
             let mut bytes = 0;
             let mut found = Vec::with_capacity(places.len());
@@ -102,22 +103,23 @@ impl Operations {
                 if bytes >= bytes_max {
                     break;
                 }
-                found.push(match scan::message(&store, generation, place) {
+                found.push(match scan::payload(&store, copy, place) {
                     Ok(Some(kept)) => {
                         bytes += kept.envelope.sealed.len();
                         Payload::Here(kept)
                     }
                     Ok(None) => Payload::Nothing,
-                    Err(error) => {
-                        tracing::error!(%error, stream = %generation, "a message cannot be read");
-                        break;
-                    }
+                    Err(error) => return (found, turn, Some(error)),
                 });
             }
             // The turn goes along with the work, which runs on if the caller leaves.
-            (found, turn)
+            (found, turn, None)
         };
-        blocking(&**self.replica.spawn(), read).await
+        let (found, turn, error) = blocking(&**self.replica.spawn(), read).await;
+        if let Some(error) = error {
+            self.replica.note_unread(generation, &error);
+        }
+        (found, turn)
     }
 
     /// Waits until large messages may be read. They are charged to a client only once they are open, so the

@@ -211,7 +211,15 @@ impl Operations {
                 return Err(ReceiveError::NoQuorum);
             }
         }
-        self.receive_here(stream, wanted, self.requester(wanted)).await
+        let received = self.receive_here(stream, wanted, self.requester(wanted)).await;
+        // The receive may have found this copy damaged: then another replica serves it.
+        if received.is_err()
+            && !self.replica.is_sound(stream.generation)
+            && let Route::There(nodes) = self.coordinator.to_dispatcher(stream)
+        {
+            return self.hand_on_receive(nodes, stream, wanted).await.unwrap_or(received);
+        }
+        received
     }
 
     /// The id of one try of a receive [F9]. The tries of a keyed request share a part of it.

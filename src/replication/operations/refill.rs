@@ -31,10 +31,8 @@ impl Operations {
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
         let generation = stream.generation;
         let read = move || scan::places(&store, generation, reader, Some(after), REFILL);
-        let (places, next) = blocking(&**self.replica.spawn(), read).await.map_err(|error| {
-            tracing::error!(%error, stream = %generation, "a stream cannot be read on");
-            ReplicaRefusal::Overloaded
-        })?;
+        let read = blocking(&**self.replica.spawn(), read).await;
+        let (places, next) = read.map_err(|error| self.replica.note_unread(generation, &error))?;
         let now_ms = self.replica.service().now_ms();
         let ready = cell.decide(|state| state.refill(reader, &places, next, now_ms));
         cell.ring(reader, Side::Ready, ready);

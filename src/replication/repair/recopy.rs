@@ -81,7 +81,11 @@ impl Repairer {
         if self.coordinator.layouts().now().id != stream.view.id() {
             return Err("the layout has changed meanwhile");
         }
-        self.is_renewed(generation).await?;
+        replica.is_removed(generation).await?;
+        if !replica.damaged().finish(generation) {
+            return Err("another read has failed meanwhile");
+        }
+        self.resume(generation);
         tracing::info!(stream = %generation, "a damaged stream is copied anew");
         Ok(())
     }
@@ -110,10 +114,15 @@ impl Repairer {
         let replica = &self.replica;
         replica.is_removed(generation).await?;
         replica.damaged().put(generation, None);
-        replica.unrepaired().note(generation);
-        if let Some(cell) = replica.loaded_cell(generation) {
+        self.resume(generation);
+        Ok(())
+    }
+
+    /// Has repair and waiting receivers look at a stream that is no longer damaged.
+    fn resume(&self, generation: Generation) {
+        self.replica.unrepaired().note(generation);
+        if let Some(cell) = self.replica.loaded_cell(generation) {
             cell.ring_all();
         }
-        Ok(())
     }
 }

@@ -148,6 +148,17 @@ impl Damaged {
         });
     }
 
+    /// Notes that a stream is copied; `false`: a read has failed since its rows were removed, so it stays damaged.
+    pub(crate) fn finish(&self, stream: Generation) -> bool {
+        self.change(|streams| {
+            let is_copied = streams.get(&stream) != Some(&Stage::Unreadable);
+            if is_copied {
+                streams.remove(&stream);
+            }
+            is_copied
+        })
+    }
+
     pub(crate) fn all(&self) -> Vec<(Generation, Stage)> {
         self.change(|streams| streams.iter().map(|(stream, stage)| (*stream, *stage)).collect())
     }

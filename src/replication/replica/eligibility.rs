@@ -77,6 +77,13 @@ impl Replica {
         if may { Ok(()) } else { Err(ReplicaRefusal::NotMember) }
     }
 
+    /// Whether no other node has a complete copy of a stream.
+    pub(crate) fn is_only_copy(&self, stream: Generation) -> bool {
+        let layout = self.parts.layouts.now();
+        let view = self.view_in(&layout, stream);
+        view.map_or(layout.seats.len() == 1, |view| view.before().replicas() == [self.parts.node])
+    }
+
     /// The view of a stream; `None` when every member replicates it. Also `None` when no record of it is
     /// here: [`Replica::cell`] refuses such a stream.
     fn view_in(&self, layout: &InForce, stream: Generation) -> Option<View> {

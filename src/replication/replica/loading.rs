@@ -15,7 +15,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaRefusal::Sealed`] when no record knows the generation: data is made on a positive record
-    /// only [F20]; [`ReplicaRefusal::Damaged`]; [`ReplicaRefusal::Overloaded`] when the disk cannot be read.
+    /// only [F20]; [`ReplicaRefusal::Damaged`] when it cannot be read.
     pub async fn cell(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaRefusal> {
         if self.damaged().is_unreadable(generation) {
             return Err(ReplicaRefusal::Damaged);
@@ -61,14 +61,18 @@ impl Replica {
         Ok((stream, now_ms))
     }
 
-    fn note_unread(&self, generation: Generation, error: &LoadError) -> ReplicaRefusal {
-        let name = settings::name(&self.parts.catalog, generation);
+    /// The response to a failed read: this replica stops voting on the stream until it has copied it again [R8].
+    pub(crate) fn note_unread(&self, generation: Generation, error: &LoadError) -> ReplicaRefusal {
         if !error.is_damage() {
-            tracing::error!(%error, name, stream = %generation, "a queue or topic cannot be loaded");
-            return ReplicaRefusal::Overloaded;
+            return ReplicaRefusal::Stopping;
         }
         if self.damaged().note(generation) {
+            let name = settings::name(&self.parts.catalog, generation);
             tracing::error!(%error, name, stream = %generation, "a queue or topic is damaged on this disk");
+            // Receivers that wait here have to move to another replica.
+            if let Some(cell) = self.loaded_cell(generation) {
+                cell.ring_all();
+            }
         }
         ReplicaRefusal::Damaged
     }

@@ -35,15 +35,10 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    /// Whether rows are damaged; else the disk does not answer.
+    /// Whether the disk is at fault; otherwise the store is closed.
     #[must_use]
     pub fn is_damage(&self) -> bool {
-        let is_read =
-            |error: &ReadError| matches!(error, ReadError::Corrupt(_) | ReadError::Damaged { .. });
-        match self {
-            Self::Damaged(_) => true,
-            Self::Read(error) => is_read(error),
-        }
+        !matches!(self, Self::Read(ReadError::Closed))
     }
 }
 
@@ -319,6 +314,19 @@ pub fn message(store: &Store, stream: Generation, place: Place) -> Result<Option
         Ok(row) => Ok(row.and_then(|row| Kept::from_bytes(&row.bytes))),
         Err(ReadError::Corrupt(_)) => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+/// Like [`message`]. If this is the stream's only copy, a failed read costs the message and not the stream: no other
+/// replica could serve the rest.
+pub(crate) fn payload(
+    store: &Store,
+    (stream, is_only_copy): (Generation, bool),
+    place: Place,
+) -> Result<Option<Kept>, LoadError> {
+    match message(store, stream, place).map_err(LoadError::from) {
+        Err(error) if is_only_copy && error.is_damage() => Ok(None),
+        read => read,
     }
 }
 

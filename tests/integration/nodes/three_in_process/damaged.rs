@@ -69,6 +69,26 @@ async fn g19_a_damaged_row_of_any_table_stops_nothing() {
     }
 }
 
+/// The receive that runs into the error succeeds too, whether it was forwarded or not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_a_read_error_at_the_dispatcher_stops_nothing() {
+    for through in 0..2 {
+        let three = Three::start().await;
+        let replicas = three.sides().0;
+        three.send("one", true).await;
+        three.unload(replicas[0]);
+        assert_eq!(three.count(replicas[0]).await, 1, "it is loaded, without its payload");
+        three.fail_reads(replicas[0], true);
+        let got = three.receive_at(replicas[through], 1, 100 * LEASE_MS).await;
+        assert_eq!(got.map(|got| got.len()), Ok(1), "through replica {through}");
+        assert!(!three.renew(replicas[0]).await, "it is damaged, and its rows are removed");
+        three.fail_reads(replicas[0], false);
+        three.pass(OPERATION_TIME + Duration::from_secs(1));
+        assert!(three.renew(replicas[0]).await);
+        assert_eq!(three.count(replicas[0]).await, 1);
+    }
+}
+
 /// The dispatcher can store nothing, and so lacks new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_a_full_disk_stops_nothing() {
