@@ -195,6 +195,14 @@ impl ClusterControl {
     ) -> bool {
         let left = |node: &NodeId| told.contains(node) && !done.contains_key(node);
         let left: Vec<NodeId> = stream.view.before().replicas().into_iter().filter(left).collect();
+        // A replica that stays while others leave: the copy below fills the holes that this finds [R2].
+        if !left.is_empty()
+            && stream.view.before().has(self.cluster.node)
+            && let Err(error) = self.repairer.read_back(stream.generation).await
+        {
+            tracing::info!(?error, stream = %stream.generation, "a stream cannot be read back");
+            return self.coordinator.stream_of(stream.generation).is_none();
+        }
         for node in left {
             match self.repairer.take_over(&stream.anew(), node).await {
                 Ok(copy) => drop(done.insert(node, copy)),

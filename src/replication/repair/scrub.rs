@@ -31,13 +31,26 @@ impl Repairer {
                 Ok::<_, scan::LoadError>((damaged, next))
             };
             let read = blocking(&**replica.spawn(), read).await;
-            let (damaged, next) = read.map_err(|_| ReplicaRefusal::Damaged)?;
-            cell.decide(|state| damaged.into_iter().for_each(|place| _ = state.note_hole(place)));
+            let (damaged, next) = read.map_err(|error| replica.note_unread(stream, &error))?;
+            damaged.into_iter().for_each(|place| replica.note_hole(&cell, place));
             after = next;
             if after.is_none() {
                 return Ok(cell.decide(|state| state.count_holes()));
             }
         }
+    }
+
+    /// Reads all rows and messages of a stream from the disk, so that damage is known before other copies are given
+    /// up. Damaged messages become holes.
+    ///
+    /// # Errors
+    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
+    pub async fn read_back(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
+        // The scrub loads a stream that is not in memory, which reads its rows.
+        if self.replica.loaded_cell(stream).is_some() {
+            self.replica.read(stream).await?;
+        }
+        self.scrub(stream).await.map(drop)
     }
 
     /// How many open messages of another replica are still missing here after everything was pulled from

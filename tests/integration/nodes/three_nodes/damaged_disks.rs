@@ -3,14 +3,18 @@
 use super::{Cluster, STREAM};
 use crate::common::eventually::eventually;
 use crate::common::fault_disk::FaultDisk;
+use crate::common::one::{HERE, PASSWORD};
 use crate::common::rows::{offsets_of, stored_rows};
 use crate::common::three::put_queue;
 use crate::common::whole::Cluster as Whole;
 use std::time::Duration;
 use tertulia_base::limits::OPERATION_TIME;
 use tertulia_base::rng::SystemRng;
+use tertulia_broker::SessionTerms;
+use tertulia_broker::cluster::layout::Ordered;
 use tertulia_node::StartError;
 use tertulia_node::config::Settings;
+use tertulia_protocol::layout::changes::LayoutOrder;
 use tertulia_security::{DataKey, Keys};
 use tertulia_store::Table;
 
@@ -85,4 +89,26 @@ async fn r8_a_member_that_lost_a_page_of_votes_does_not_vote_again() {
     flip(&cluster.disks[2], Table::Acceptors, -1);
     let started = cluster.try_node(Some(2), &cluster.disks[2], cluster.clocks[2].clone()).await;
     assert!(matches!(started, Err(StartError::OlderCopy { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r2_g1_a_drain_repairs_unread_damage_before_the_good_copy_leaves() {
+    let mut cluster = with_messages(2).await;
+    cluster.stop_node(0).await;
+    flip(&cluster.disks[0], Table::Messages, 0);
+    cluster.start_node(0).await;
+    cluster.node(0).ready_within(PATIENCE).await;
+    cluster.until_reached_from(cluster.node(0)).await;
+    let broker = cluster.node(0).broker().clone();
+    broker.access.register(None, HERE, "ana", PASSWORD).await.unwrap();
+    let terms = SessionTerms { ttl_seconds: 600, bound: false };
+    let session = broker.access.log_in("ana", PASSWORD, terms, HERE).await.unwrap();
+    let by = broker.access.authenticate_bearer(session.token.as_str(), HERE).await.unwrap();
+    let order = LayoutOrder::Drain(cluster.ids[1]);
+    let ordered = Ordered { order, accepts_loss: false, is_dry: false };
+    broker.cluster.change_layout(&by, ordered).await.unwrap();
+    let layouts = cluster.node(0).replication().coordinator.layouts().clone();
+    eventually("the drain ends", PATIENCE, async || layouts.is_alone()).await;
+    cluster.stop_node(1).await;
+    assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
 }
