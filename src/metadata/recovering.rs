@@ -194,6 +194,40 @@ impl Catalog {
         Ok(restored)
     }
 
+    /// Rewrites damaged votes from the decided records, and missing ones too if the store `has_lost` rows. Only for a
+    /// node that is the only home of all names, at its start: no proposal is under way, and it learns each record in
+    /// the commit that accepts it. Later, once a join has begun, it could not repair them alone. Returns the rows to
+    /// write.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub fn restore_votes(&self, scan: impl Scan, has_lost: bool) -> Result<Vec<RowOp>, ReadError> {
+        let mut names = BTreeSet::new();
+        if has_lost {
+            names.insert(rows::row_key(&RecordKey::layout()));
+            each_row(&scan, Table::Records, |row_key, _| _ = names.insert(row_key))?;
+        }
+        let mut counter = 0;
+        each_row(&scan, Table::Acceptors, |row_key, row| {
+            match row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok()) {
+                Some(state) => {
+                    counter = counter.max(state.promised.counter);
+                    names.remove(&row_key);
+                }
+                None => _ = names.insert(row_key),
+            }
+        })?;
+        let ballot = Ballot { counter: counter + 1, proposer: 0 };
+        let vote = |row_key: Vec<u8>| {
+            let key = rows::record_key(&row_key).ok()?;
+            let accepted = self.get(&key).map(|record| Accepted { ballot, record });
+            // If the record is damaged too, the name is unknown and not free.
+            (accepted.is_some() || !self.damaged().contains(&key))
+                .then(|| super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }))
+        };
+        Ok(names.into_iter().filter_map(vote).collect())
+    }
+
     /// Notes that other nodes will send the records that are missing here.
     pub fn is_told_by_others(&self) {
         self.is_partial.store(false, Ordering::Relaxed);

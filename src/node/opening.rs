@@ -117,13 +117,16 @@ pub(super) fn restore(
         tracing::error!(?kind, name, "a record is damaged on this disk");
     }
     let (has_lost, ranges) = (open.has_lost()?, open.lost_ranges()?);
-    if !catalog.is_partial() && !has_lost {
-        return Ok(Damage::default());
-    }
     let (members, is_changing) = members_of(catalog, standing);
     if members == BTreeSet::from([node]) {
-        let restored = catalog.restore(|table, from, to, most| open.scan(table, from, to, most));
-        rows.extend(restored.map_err(|error| StartError::Records(error.to_string()))?);
+        if catalog.is_partial() || has_lost {
+            let restored =
+                catalog.restore(|table, from, to, most| open.scan(table, from, to, most));
+            rows.extend(restored.map_err(|error| StartError::Records(error.to_string()))?);
+        }
+        let votes = catalog
+            .restore_votes(|table, from, to, most| open.scan(table, from, to, most), has_lost);
+        rows.extend(votes?);
         if has_lost {
             tracing::error!("damage on this disk has cost data, and no other node has a copy");
             affected_streams(catalog, &ranges.unwrap_or_default(), |_| true, rows);

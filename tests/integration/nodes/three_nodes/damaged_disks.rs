@@ -112,3 +112,18 @@ async fn r2_g1_a_drain_repairs_unread_damage_before_the_good_copy_leaves() {
     cluster.stop_node(1).await;
     assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
 }
+
+/// A joining node needs every vote, and by then the old member can no longer repair one on its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_a_sole_member_rewrites_damaged_and_lost_votes_when_it_starts() {
+    let mut cluster = with_messages(1).await;
+    for shift in [0, -1] {
+        cluster.stop_node(0).await;
+        let votes = |disk: &FaultDisk| stored_rows(&disk.image(), Table::Acceptors).len();
+        let before = votes(&cluster.disks[0]);
+        flip(&cluster.disks[0], Table::Acceptors, shift);
+        assert!(votes(&cluster.disks[0]) < before);
+        cluster.start_node(0).await;
+        assert!(votes(&cluster.disks[0]) >= before, "shift {shift}");
+    }
+}
