@@ -7,6 +7,7 @@
 
 pub(super) mod compare_all;
 pub(super) mod damage;
+mod damaged_pages;
 pub(super) mod drop_moved;
 pub(super) mod handoff;
 pub(super) mod key_conflicts;

@@ -251,6 +251,11 @@ impl Rows {
         Ok(())
     }
 
+    /// The tables as they are now, without the memtable. Its pointers into the journal must not be followed.
+    pub(super) fn snapshot(&self) -> Result<ReadTransaction, redb::Error> {
+        Ok(shared(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_read()?)
+    }
+
     /// Moves everything to the front of the tables' file and cuts off the rest. Takes long, and blocks all reads
     /// and writes.
     pub(super) fn compact(&self) -> Result<(), String> {

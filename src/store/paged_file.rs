@@ -81,6 +81,8 @@ struct Pages {
     unwritten: BTreeMap<u64, PageChecksum>,
     /// Pages that are not read again, because a failing disk can take seconds for each attempt.
     damaged: BTreeSet<u64>,
+    /// How many pages were ever added to `damaged`.
+    found: usize,
 }
 
 /// redb's storage backend. Clones are the same file.
@@ -159,6 +161,11 @@ impl PagedFile {
         lock(&self.header).needs_rebuild
     }
 
+    /// How many damaged pages this process has found.
+    pub(super) fn damaged_pages(&self) -> usize {
+        lock(&self.pages).found
+    }
+
     /// Records durably whether the tables need a rebuild.
     pub(super) fn set_needs_rebuild(&self, needs_rebuild: bool) -> io::Result<()> {
         if self.needs_rebuild() == needs_rebuild {
@@ -206,10 +213,9 @@ impl PagedFile {
             result = result.or_else(|_| self.read_verified(offset, page));
         }
         let Err(error) = result else { return Ok(()) };
-        tracing::error!(%error, "{damaged}; the store rebuilds its tables when the node starts");
-        lock(&self.pages).damaged.insert(offset);
-        // If this write fails, the next process finds the page again.
-        let _ = self.set_needs_rebuild(true);
+        tracing::error!(%error, "{damaged}");
+        let mut pages = lock(&self.pages);
+        pages.found += usize::from(pages.damaged.insert(offset));
         Err(damaged)
     }
 
@@ -246,12 +252,14 @@ impl redb::StorageBackend for PagedFile {
             out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
             return Ok(());
         }
-        match self.read_page(offset, out) {
-            Ok(()) => Ok(()),
-            // Unwinding a second time would abort the process.
-            Err(damaged) if std::thread::panicking() => Err(io::Error::other(damaged)),
-            Err(damaged) => std::panic::resume_unwind(Box::new(damaged)),
+        let Err(damaged) = self.read_page(offset, out) else { return Ok(()) };
+        // If this write fails, the next process finds the page again.
+        let _ = self.set_needs_rebuild(true);
+        // Unwinding a second time would abort the process.
+        if std::thread::panicking() {
+            return Err(io::Error::other(damaged));
         }
+        std::panic::resume_unwind(Box::new(damaged))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -91,18 +91,9 @@ pub(super) fn rebuild(database: &Database, own: &TableChanges) -> Result<(), red
     let (snapshot, transaction) = (database.begin_read()?, begin_durable(database)?);
     let mut lost = Vec::new();
     for table in Table::ALL {
-        if table == Table::Node || is_readable(database, definition(table))? {
-            continue;
+        if table != Table::Node && !is_readable(database, definition(table))? {
+            lost.extend(replace(&snapshot, &transaction, table)?);
         }
-        set_aside(&transaction, definition(table))?;
-        let mut new = transaction.open_table(definition(table))?;
-        let gaps = walk(&snapshot, definition(table), |key, stored| {
-            new.insert(key, stored)?;
-            Ok(())
-        })?;
-        let (name, ranges) = (table.name(), gaps.len());
-        tracing::error!(name, ranges, "a table was rebuilt without the rows of its damaged pages");
-        lost.extend(gaps.into_iter().map(|gap| LostRange { table: table.number(), gap }));
     }
     let earlier = match own.get(LOST_KEY) {
         None => Some(Vec::new()),
@@ -116,6 +107,33 @@ pub(super) fn rebuild(database: &Database, own: &TableChanges) -> Result<(), red
     drop(snapshot);
     // Also without changes: if redb's own pages are damaged, the start should fail, and not each first checkpoint.
     Ok(transaction.commit()?)
+}
+
+/// Replaces a table by a new one with its readable rows.
+pub(super) fn replace(
+    snapshot: &ReadTransaction,
+    transaction: &WriteTransaction,
+    table: Table,
+) -> Result<Vec<LostRange>, redb::Error> {
+    set_aside(transaction, definition(table))?;
+    let mut new = transaction.open_table(definition(table))?;
+    let gaps = walk(snapshot, definition(table), |key, stored| {
+        new.insert(key, stored)?;
+        Ok(())
+    })?;
+    let (name, ranges) = (table.name(), gaps.len());
+    tracing::error!(name, ranges, "a table is rebuilt without the rows of its damaged pages");
+    Ok(gaps.into_iter().map(|gap| LostRange { table: table.number(), gap }).collect())
+}
+
+/// The ranges that replacing all damaged tables would lose.
+pub(super) fn survey(snapshot: &ReadTransaction) -> Result<Vec<LostRange>, redb::Error> {
+    let mut ranges = Vec::new();
+    for table in Table::ALL {
+        let gaps = walk(snapshot, definition(table), |_, _| Ok(()))?;
+        ranges.extend(gaps.into_iter().map(|gap| LostRange { table: table.number(), gap }));
+    }
+    Ok(ranges)
 }
 
 fn catch_damage<T>(read: impl FnOnce() -> T) -> Result<T, DamagedPage> {

@@ -9,6 +9,7 @@ use super::checkpoint::{Checkpoint, Checkpointer};
 use super::database::{Rows, without_panic};
 use super::journal::Appender;
 use super::memtable::{Changes, RowValue};
+use super::online_rebuild::RebuildJob;
 use super::queue::{QueueReceiver, QueueSender, queue};
 use super::space::{Admission, REFRESH_BUSY, Space};
 use super::{RowOp, Stamper, Table, record};
@@ -46,6 +47,7 @@ pub(super) struct SweepStep {
 pub(super) enum WriterCommand {
     Submit(Submission),
     Sweep(SweepStep),
+    Rebuild(RebuildJob),
     /// Take no more, commit what was submitted, close the file.
     Close,
 }
@@ -316,6 +318,12 @@ impl Writer {
             WriterCommand::Submit(submission) => Some(submission),
             WriterCommand::Sweep(step) => {
                 self.after_last_job(move |shared, by| shared.sweep(by, step));
+                None
+            }
+            WriterCommand::Rebuild(job) => {
+                self.after_last_job(move |shared, by| {
+                    job.run(&shared.rows).inspect_err(|why| shared.fail(why)).ok().map(|()| by)
+                });
                 None
             }
             WriterCommand::Close => {

@@ -16,8 +16,10 @@ const OPERATIONS_OVER: Duration = Duration::from_secs(OPERATION_TIME.as_secs() +
 impl Repairer {
     /// Worker: copies damaged streams anew. Runs for ever.
     pub(crate) async fn run_renewals(&self) {
+        let mut tried = None;
         loop {
             tokio::time::sleep(COMPARE_PERIOD).await;
+            self.rebuild_tables(&mut tried).await;
             self.renew_damaged().await;
         }
     }

@@ -4,6 +4,7 @@ use super::Replica;
 use super::scan::LoadError;
 use super::stream_cell::StreamCell;
 use super::{scan, settings};
+use std::fmt::Display;
 use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_base::seams::blocking;
@@ -66,6 +67,12 @@ impl Replica {
         if !error.is_damage() {
             return ReplicaRefusal::Stopping;
         }
+        self.note_damaged(generation, error);
+        ReplicaRefusal::Damaged
+    }
+
+    /// Stops voting on a stream, and reports why.
+    pub(crate) fn note_damaged(&self, generation: Generation, error: &dyn Display) {
         if self.damaged().note(generation) {
             let name = settings::name(&self.parts.catalog, generation);
             tracing::error!(%error, name, stream = %generation, "a queue or topic is damaged on this disk");
@@ -74,7 +81,6 @@ impl Replica {
                 cell.ring_all();
             }
         }
-        ReplicaRefusal::Damaged
     }
 
     async fn load(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaRefusal> {

@@ -193,3 +193,25 @@ async fn r8_a_start_whose_replay_runs_into_a_damaged_page_rebuilds_and_reports_i
     assert!(check(&store, &model, "replayed").unwrap() > 0);
     assert_eq!(store.get(Table::Grants, &key(ROWS / 2)).unwrap().unwrap().bytes[..], *b"new");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_a_running_store_loses_only_what_its_survey_has_named() {
+    let (image, model) = closed_store().await;
+    let disk = without_middle_leaves(&image);
+    let store = start(open(&disk).unwrap(), 0, 0);
+    let first = store.survey().unwrap();
+    assert_eq!(store.rebuild(first).await, Ok(false), "the survey has found new damage");
+    let survey = store.survey().unwrap();
+    let ranges = survey.ranges.clone();
+    assert_eq!(store.rebuild(survey).await, Ok(true));
+    assert_eq!(store.pending_damage(), None);
+    let ops = vec![put(Table::Grants, &key(ROWS / 2), b"new")];
+    submit(&store, WriteClass::Growth, ops).unwrap().await.unwrap();
+    store.close().await;
+    let left = contents(&open(&disk).unwrap());
+    assert_eq!(left[&(Table::Grants, key(ROWS / 2))], b"new");
+    for (row @ (table, key), value) in &model {
+        let is_named = ranges.iter().any(|it| it.is_in(*table) && it.overlaps(key));
+        assert!(is_named || left.get(row) == Some(value));
+    }
+}

@@ -2,11 +2,13 @@
 
 use super::{Cluster, STREAM};
 use crate::common::eventually::eventually;
-use crate::common::fault_disk::FaultDisk;
+use crate::common::fault_disk::{FaultDisk, SMALL_STORE};
 use crate::common::one::{HERE, PASSWORD};
 use crate::common::rows::{offsets_of, stored_rows};
 use crate::common::three::put_queue;
 use crate::common::whole::Cluster as Whole;
+use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::limits::OPERATION_TIME;
 use tertulia_base::rng::SystemRng;
@@ -16,7 +18,7 @@ use tertulia_node::StartError;
 use tertulia_node::config::Settings;
 use tertulia_protocol::layout::changes::LayoutOrder;
 use tertulia_security::{DataKey, Keys};
-use tertulia_store::Table;
+use tertulia_store::{Store, Table};
 
 const MESSAGES: usize = 10;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -43,7 +45,7 @@ fn flip(disk: &FaultDisk, table: Table, shift: isize) {
     }
 }
 
-/// Damages a page of a node, lets the node run into it, and restarts the node so that it rebuilds its tables.
+/// Damages a page of a node, and lets the node run into it.
 async fn lose_page(cluster: &mut Cluster, at: usize, table: Table) {
     cluster.stop_node(at).await;
     flip(&cluster.disks[at], table, -1);
@@ -51,9 +53,6 @@ async fn lose_page(cluster: &mut Cluster, at: usize, table: Table) {
     let coordinator = &cluster.node(at).replication().coordinator;
     assert!(coordinator.replica().cell(STREAM).await.is_err(), "{table:?}");
     assert_eq!(coordinator.ailments().damaged_streams, 1);
-    cluster.stop_node(at).await;
-    cluster.start_node(at).await;
-    assert!(cluster.node(at).replication().coordinator.ailments().had_damaged_metadata);
 }
 
 /// Without its sizes, a replica would take all messages for settled, and tell the others.
@@ -61,6 +60,24 @@ async fn lose_page(cluster: &mut Cluster, at: usize, table: Table) {
 async fn r8_g18_a_queue_that_lost_a_page_is_copied_from_the_other_replicas() {
     let mut cluster = with_messages(3).await;
     lose_page(&mut cluster, 2, Table::Sizes).await;
+    expect_copied(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r8_g18_a_queue_that_lost_a_page_is_also_copied_after_a_rebuild_at_the_start() {
+    let mut cluster = with_messages(3).await;
+    cluster.stop_node(2).await;
+    flip(&cluster.disks[2], Table::Sizes, -1);
+    let store = Store::open(Arc::new(cluster.disks[2].clone()), &SMALL_STORE).unwrap();
+    assert!(store.scan(Table::Sizes, Bound::Unbounded, Bound::Unbounded, 1).is_err());
+    drop(store);
+    cluster.start_node(2).await;
+    expect_copied(cluster).await;
+}
+
+/// Node 2 does not vote until it has all messages again.
+async fn expect_copied(mut cluster: Cluster) {
+    assert!(cluster.node(2).replication().coordinator.ailments().had_damaged_metadata);
     let replica = cluster.node(2).replication().coordinator.replica().clone();
     assert!(!replica.is_sound(STREAM));
     eventually("its rows are removed", PATIENCE, async || replica.cell(STREAM).await.is_ok()).await;

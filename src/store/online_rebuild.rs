@@ -1,0 +1,93 @@
+//! Rebuilds damaged tables while the store runs [R8].
+//!
+//! No lost ranges are recorded here. The caller first gets a [`Survey`] of what would be lost, makes durable that it
+//! does not rely on those rows, and only then asks for the rebuild.
+
+use super::database::{Rows, without_panic};
+use super::queue::Flush;
+use super::rebuild::{self, LostRange};
+use super::writer::WriterCommand;
+use super::{Store, StoreClosed, Table};
+use std::sync::atomic::Ordering;
+use tokio::sync::oneshot;
+
+/// What a rebuild would lose.
+#[derive(Debug)]
+pub struct Survey {
+    /// The ranges of keys in damaged pages.
+    pub ranges: Vec<LostRange>,
+    /// How many damaged pages were known before the survey. The ranges cover all of these.
+    damaged_pages: usize,
+}
+
+/// A call of [`Store::rebuild`], for the thread of the checkpoints.
+pub(super) struct RebuildJob {
+    survey: Survey,
+    done: oneshot::Sender<bool>,
+}
+
+impl RebuildJob {
+    /// After an error the store must fail.
+    pub(super) fn run(self, rows: &Rows) -> Result<(), String> {
+        let is_current = || rows.file.damaged_pages() == self.survey.damaged_pages;
+        let is_damaged = |table: &Table| self.survey.ranges.iter().any(|it| it.is_in(*table));
+        let mut is_outdated = !is_current();
+        if !is_outdated {
+            let rebuilt = without_panic(|| {
+                let snapshot = rows.snapshot()?;
+                rows.commit(|transaction| {
+                    for table in Table::ALL.into_iter().filter(is_damaged) {
+                        rebuild::replace(&snapshot, transaction, table)?;
+                    }
+                    is_outdated = !is_current();
+                    match is_outdated {
+                        true => Err(redb::Error::Corrupted("more pages are damaged".to_owned())),
+                        false => Ok(()),
+                    }
+                })
+            });
+            if !is_outdated {
+                rebuilt?;
+                rows.had_damaged_metadata.store(true, Ordering::Relaxed);
+                rows.file.set_needs_rebuild(false).map_err(|error| error.to_string())?;
+            }
+        }
+        let _ = self.done.send(!is_outdated);
+        Ok(())
+    }
+}
+
+impl Store {
+    /// How many damaged pages this process has found; `None`: the tables need no rebuild.
+    #[must_use]
+    pub fn pending_damage(&self) -> Option<usize> {
+        let file = &self.shared.rows.file;
+        file.needs_rebuild().then(|| file.damaged_pages())
+    }
+
+    /// Reads all tables to find what a rebuild would lose. Blocks for long.
+    ///
+    /// # Errors
+    /// The reason, as a text for operators.
+    pub fn survey(&self) -> Result<Survey, String> {
+        let rows = &self.shared.rows;
+        let damaged_pages = rows.file.damaged_pages();
+        let ranges = without_panic(|| rebuild::survey(&rows.snapshot()?))?;
+        Ok(Survey { ranges, damaged_pages })
+    }
+
+    /// Replaces the damaged tables, after which rows in the survey's ranges are simply absent. `false`: nothing was
+    /// changed, because more damaged pages were found since the survey began.
+    ///
+    /// # Errors
+    /// [`StoreClosed`].
+    ///
+    /// # Panics
+    /// If a range is in [`Table::Node`], which only a start repairs.
+    pub async fn rebuild(&self, survey: Survey) -> Result<bool, StoreClosed> {
+        assert!(!survey.ranges.iter().any(|range| range.is_in(Table::Node)));
+        let (done, rebuilt) = oneshot::channel();
+        self.queue.send(WriterCommand::Rebuild(RebuildJob { survey, done }), Flush::Now)?;
+        rebuilt.await.map_err(|_| StoreClosed)
+    }
+}
