@@ -15,6 +15,7 @@ pub(super) mod pull;
 pub(super) mod recopy;
 pub mod schedule;
 pub(super) mod scrub;
+mod scrubber;
 pub(super) mod wire;
 
 use super::quorum::coordinator::{Coordinator, StreamRef};

@@ -210,6 +210,10 @@ pub const METRICS: &[Metric] = &[
         "1 if pages of the tables or rows about users, names or the node were found damaged since the node started."),
     metric("tertulia_streams_damaged", Gauge, Count, &[],
         "Queues and topics that are damaged on this disk: they are copied anew where others have them."),
+    metric("tertulia_scrub_remaining_streams", Gauge, Count, &[],
+        "Queues and topics that the scrubber's current pass has not read yet."),
+    metric("tertulia_scrub_last_pass_timestamp_seconds", Gauge, Seconds, &[],
+        "When the scrubber finished its last pass, in Unix time. Absent until the first one after a start."),
     metric("tertulia_payload_cache_bytes", Gauge, Bytes, &[],
         "Sealed payloads kept in memory until delivered."),
 ];

@@ -46,6 +46,7 @@ impl Maintenance {
         tokio::join!(
             repairer.run_all_comparisons(&roster),
             repairer.run_renewals(),
+            repairer.run_scrubber(roster.enter("scrubber")),
             self.run_rounds()
         );
     }

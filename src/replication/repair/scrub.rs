@@ -6,9 +6,20 @@ use crate::replica::scan;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::seams::blocking;
 use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::stream::Place;
 
 /// Messages read in one go.
 const STRIDE: usize = 256;
+
+/// The result of reading up to [`STRIDE`] messages.
+pub(super) struct Stride {
+    /// The messages that could not be read. Some may have been settled meanwhile.
+    pub(super) damaged: Vec<Place>,
+    /// Bytes of the others.
+    pub(super) bytes: u64,
+    /// The place after which the next stride begins; `None`: this was the last one.
+    pub(super) next: Option<Place>,
+}
 
 impl Repairer {
     /// Reads every message of a stream, and notes damaged ones as holes, which repair pulls from another
@@ -20,24 +31,37 @@ impl Repairer {
         let replica = &self.replica;
         let (cell, mut after) = (replica.cell(stream).await?, None);
         loop {
-            replica.store().barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-            let store = replica.store().clone();
-            let read = move || {
-                let (places, next) =
-                    scan::places(&store, stream, SubscriptionId::QUEUE, after, STRIDE)?;
-                let is_damaged =
-                    |place: &_| !matches!(scan::message(&store, stream, *place), Ok(Some(_)));
-                let damaged: Vec<_> = places.into_iter().filter(is_damaged).collect();
-                Ok::<_, scan::LoadError>((damaged, next))
-            };
-            let read = blocking(&**replica.spawn(), read).await;
-            let (damaged, next) = read.map_err(|error| replica.note_unread(stream, &error))?;
+            let Stride { damaged, next, .. } = self.read_stride(stream, after).await?;
             damaged.into_iter().for_each(|place| replica.note_hole(&cell, place));
             after = next;
             if after.is_none() {
                 return Ok(cell.decide(|state| state.count_holes()));
             }
         }
+    }
+
+    /// Reads the next messages of a stream.
+    pub(super) async fn read_stride(
+        &self,
+        stream: Generation,
+        after: Option<Place>,
+    ) -> Result<Stride, ReplicaRefusal> {
+        let (replica, store) = (&self.replica, self.replica.store().clone());
+        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+        let read = move || {
+            let (places, next) =
+                scan::places(&store, stream, SubscriptionId::QUEUE, after, STRIDE)?;
+            let mut stride = Stride { damaged: Vec::new(), bytes: 0, next };
+            for place in places {
+                match scan::message(&store, stream, place) {
+                    Ok(Some(kept)) => stride.bytes += kept.envelope.sealed.len() as u64,
+                    _ => stride.damaged.push(place),
+                }
+            }
+            Ok::<_, scan::LoadError>(stride)
+        };
+        let read = blocking(&**replica.spawn(), read).await;
+        read.map_err(|error| replica.note_unread(stream, &error))
     }
 
     /// Reads all rows and messages of a stream from the disk, so that damage is known before other copies are given

@@ -144,3 +144,15 @@ async fn r8_a_sole_member_rewrites_damaged_and_lost_votes_when_it_starts() {
         assert!(votes(&cluster.disks[0]) >= before, "shift {shift}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g18_the_scrubber_has_a_message_repaired_that_nobody_receives() {
+    let mut cluster = with_messages(3).await;
+    cluster.stop_node(2).await;
+    flip(&cluster.disks[2], Table::Messages, 0);
+    cluster.start_node(2).await;
+    let intact = || stored_rows(&cluster.disks[2].image(), Table::Messages).len();
+    assert_eq!(intact(), MESSAGES - 1);
+    assert_eq!(cluster.node(2).replication().repairer.scrub_all().await, 0);
+    eventually("it is repaired", PATIENCE, async || intact() == MESSAGES).await;
+}
