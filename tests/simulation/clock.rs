@@ -50,12 +50,14 @@ impl State {
 }
 
 impl SimClock {
-    pub fn new(machine: u64) -> Self {
+    /// Accurate clocks start a few ms apart, others more than a minute.
+    pub fn new(machine: u64, is_accurate: bool) -> Self {
+        let error_ms = if is_accurate { 7 - 77_777 } else { 333 };
         Self(Mutex::new(State {
             at_ms: 0,
             boottime_ms: 1_000_000 + machine * 77_777,
             fast_ppm: 0,
-            wall_offset_ms: WALL_START_MS + machine as i64 * 333,
+            wall_offset_ms: WALL_START_MS + machine as i64 * error_ms,
             kernel_boot_id: machine << 32,
         }))
     }

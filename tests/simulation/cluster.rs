@@ -125,7 +125,7 @@ impl Cluster {
         let machine = |at: usize| Machine {
             name: format!("n{at}"),
             disk: RefCell::new(SimDisk::new()),
-            clock: Arc::new(SimClock::new(1 + at as u64)),
+            clock: Arc::new(SimClock::new(1 + at as u64, shared.has_good_clocks.get())),
             tempo: Arc::new(Tempo::new(seed ^ (at as u64) << 32)),
             process: RefCell::new(Process::Running),
             lives: Cell::new(0),
@@ -299,6 +299,12 @@ impl Cluster {
             && self.machines.iter().all(|machine| machine.up_ms.get().is_some_and(is_old))
     }
 
+    /// Whether a machine's clock may be wrong. With good clocks that is one machine, if others outvote it.
+    fn may_be_wrong(&self, at: usize) -> bool {
+        let is_outvoted = self.born >= 3 && at == (self.seed / 8) as usize % self.born;
+        is_outvoted || !self.shared.has_good_clocks.get()
+    }
+
     /// Makes a fault happen.
     pub fn strike(&self, sim: &mut Sim<'_>, fault: &Fault) {
         self.note(sim, &format!("fault {fault:?}"));
@@ -359,8 +365,10 @@ impl Cluster {
                 self.machines[node].told.notify_waiters();
             }
             Fault::Flip { node, place, .. } if may_lose => self.flip(node, place),
-            Fault::ClockStep { node, by_ms } => self.machines[node].clock.step(by_ms),
-            Fault::ClockRate { node, fast_ppm } => {
+            Fault::ClockStep { node, by_ms } if self.may_be_wrong(node) => {
+                self.machines[node].clock.step(by_ms)
+            }
+            Fault::ClockRate { node, fast_ppm } if self.may_be_wrong(node) => {
                 self.machines[node].clock.set_rate(now_ms, fast_ppm);
             }
             Fault::SlowSync { node, sync_ms, ms } => {

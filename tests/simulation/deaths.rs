@@ -64,23 +64,6 @@ pub async fn drain(shared: &Rc<Shared>, seed: u64, nodes: usize) {
     client.drain(MORGUE).await;
 }
 
-/// Whether an acknowledgement came after the end of its lease, as the holder counts it. A replica remembers
-/// that a message died and moved only until it restarts. After that it answers that the message is done with,
-/// and it is unknown whether this acknowledgement did it.
-fn is_late(ack: &Line, history: &[Line]) -> bool {
-    // The fences of the two queues are independent.
-    let of_it = |line: &&Line| {
-        (&line.queue, &line.message, line.fence) == (&ack.queue, &ack.message, ack.fence)
-    };
-    let gave =
-        |line: &&Line| matches!(line.op, Op::Receive | Op::Extend) && line.outcome != Outcome::Lost;
-    let end =
-        |line: &Line| Some((line.returned_ns?, line.returned_ns? + line.lease_ms? * 1_000_000));
-    // An extension may also shorten the lease.
-    let last = history.iter().filter(of_it).filter(gave).filter_map(end).max();
-    ack.op == Op::Ack && last.is_some_and(|(_, end)| end < ack.invoked_ns)
-}
-
 /// Rewrites the history so that both queues are one.
 pub fn as_one(history: Vec<Line>, shared: &Shared) -> Vec<Line> {
     let is_empty = |line: &Line| line.op == Op::Drain && line.outcome == Outcome::Done;
@@ -89,12 +72,7 @@ pub fn as_one(history: Vec<Line>, shared: &Shared) -> Vec<Line> {
     // The moved copy has an id of its own, and two copies have two.
     let mut names: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
     let mut lines = Vec::new();
-    let is_idle = |line: &Line| of(MORTAL, line) && is_late(line, &history);
-    let idle: Vec<bool> = history.iter().map(is_idle).collect();
-    for (mut line, is_idle) in history.into_iter().zip(idle) {
-        if is_idle {
-            (line.outcome, line.returned_ns) = (Outcome::Unknown, None);
-        }
+    for mut line in history {
         let has_moved = of(MORGUE, &line);
         if has_moved || of(MORTAL, &line) {
             if is_empty(&line) && !is_drained {

@@ -27,6 +27,7 @@ mod names;
 mod net;
 mod operator;
 mod rng;
+mod scenarios;
 mod sometimes;
 mod spares;
 mod spawn;
@@ -136,6 +137,12 @@ fn born(seed: u64, nodes: usize) -> usize {
     number("SIM_BORN").map_or(drawn, |born| born as usize).min(nodes)
 }
 
+/// Whether a majority of the clocks stays right, as in three seeds of four. Only then do the laws about time apply.
+/// In the other seeds the clocks start minutes apart, and any of them may step by years.
+fn has_good_clocks(seed: u64) -> bool {
+    (seed / 16 + seed) % 4 != 3
+}
+
 /// The network and the time of a run.
 fn world(seed: u64) -> turmoil::Sim<'static> {
     turmoil::Builder::new()
@@ -154,6 +161,7 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     let panics = watch_panics();
     let began = Instant::now();
     let shared = Rc::new(Shared { live: number("SIM_LIVE").is_some(), ..Shared::default() });
+    shared.has_good_clocks.set(has_good_clocks(seed));
     let mut sim = world(seed);
     let cluster = Cluster::new(seed, (nodes(seed), born(seed, nodes(seed))), shared.clone());
     cluster.enter(&mut sim);
@@ -191,7 +199,13 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     let mut history = shared.history.borrow().clone();
     history = deaths::as_one(history, &shared);
     history.extend(shared.topics.borrow().sends());
+    if !has_good_clocks(seed) {
+        // A clock step may end a deduplication window between a send and its retry.
+        history.iter_mut().for_each(|line| line.key = None);
+    }
     let lost = shared.lost.borrow();
+    // The scenarios promise nothing after a majority of disks was lost.
+    wrong.extend(shared.violations.take().into_iter().filter(|_| lost.is_empty()));
     let lacking = history.extract_if(.., |line| losses::may_lack(line, &lost)).collect::<Vec<_>>();
     wrong.extend(losses::wrong(&lacking, terms));
     let findings = laws::judge(&history, terms);

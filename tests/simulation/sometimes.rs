@@ -35,6 +35,14 @@ const DRAINED: &str = "a member handed over what it had, and left";
 const WEIGHED: &str = "a member got more or less to keep";
 const RESTED: &str = "a member that was away rested";
 pub const RETURNED: &str = "two of three were enough while one of them still copied";
+/// Noted by `scenarios`.
+pub const SAME_BODY_AGAIN: &str = "the same body was sent under a key after its window";
+pub const RACE_LOST: &str = "a body lost the race for its key";
+pub const MOVED_BY_HAND: &str = "a message was moved to another queue";
+pub const SENT_BACK: &str = "a message was redriven out of a dead-letter queue";
+pub const RESCHEDULED: &str = "a delayed message was rescheduled";
+pub const IN_ORDER: &str = "the order of a published group was checked";
+
 /// Found in the operations on names and rights.
 pub const MADE_AT_ONCE: &str = "a name was made and found at once";
 pub const DELETED_WHILE_MADE: &str = "a deletion met a creation";
@@ -55,7 +63,13 @@ const TAKEN_UNSEEN: &str = "auto_ack ended without an answer";
 const EXTENDED: &str = "a lease was extended";
 const RELEASED: &str = "a lease was released and its message came again";
 const RACED: &str = "two sends of one key overlapped";
-const POINTS: [&str; 46] = [
+const POINTS: [&str; 52] = [
+    SAME_BODY_AGAIN,
+    RACE_LOST,
+    MOVED_BY_HAND,
+    SENT_BACK,
+    RESCHEDULED,
+    IN_ORDER,
     LAST_BYTE,
     CACHE_LIED,
     OWN_ROW_FLIPPED,

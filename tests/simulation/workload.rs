@@ -74,6 +74,10 @@ pub struct Shared {
     pub survivor: Cell<Option<usize>>,
     /// Machines whose process the operator wants restarted.
     pub again: RefCell<BTreeSet<usize>>,
+    /// Whether a majority of the clocks stays right.
+    pub has_good_clocks: Cell<bool>,
+    /// The laws that `scenarios` found broken.
+    pub violations: RefCell<Vec<String>>,
 }
 
 impl Shared {
@@ -493,6 +497,7 @@ pub async fn clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'stati
     all.extend(topics::clients(&shared, seed, nodes));
     all.extend(deaths::clients(&shared, seed, nodes));
     all.extend(keepers::clients(&shared, seed, nodes));
+    let scenarios = crate::scenarios::start(&shared, seed, nodes);
     let operator = tokio::task::spawn_local(operator::run(shared.clone(), seed, nodes, sizes));
     for client in all {
         client.await.unwrap();
@@ -503,7 +508,7 @@ pub async fn clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'stati
     };
     let all: Vec<_> = QUEUES.into_iter().enumerate().map(drain).collect();
     tokio::join!(topics::drain(&shared, seed, nodes), deaths::drain(&shared, seed, nodes));
-    for client in all {
+    for client in all.into_iter().chain(scenarios) {
         client.await.unwrap();
     }
     operator.await.unwrap();

@@ -181,13 +181,14 @@ fn tell(
     let after = |at: u64| story.receives.iter().any(|receive| receive.invoked_ns > at);
     note(&mut findings.back_after_purge, after(gone_at));
     let ids: BTreeSet<_> = story.receives.iter().map(|receive| receive.id.as_deref()).collect();
-    // Settlements name no id, so they cannot be told apart among several messages of one key.
-    let is_one = freed == 0 || ids.len() <= 1;
+    let keyed = story.sends.iter().any(|send| send.key.is_some());
+    let once = keyed || story.sends.len() == 1;
+    // Settlements name no id, so they cannot be told apart among several messages with one body.
+    let is_one = (freed == 0 && once) || ids.len() <= 1;
     let acked_at = story.acks.iter().filter(|ack| ack.outcome == Outcome::Done).map(|a| ended(a));
     let acked_at = acked_at.chain(story.takes.iter().map(|take| ended(take))).min();
     note(&mut findings.back_after_ack, is_one && acked_at.is_some_and(after));
-    let keyed = story.sends.iter().any(|send| send.key.is_some());
-    let once = keyed || story.sends.len() == 1;
+
     note(&mut findings.doubled, ids.len() > 1 + freed && once);
     note(&mut findings.taken_twice, story.takes.len() > ids.len());
     note(&mut findings.fence_fell, fence_fell(&story.receives));

@@ -1,0 +1,124 @@
+//! Deduplication keys that are reused after their window, and different bodies that race under one key.
+
+use super::{Delivery, Session, TOLERANCE_MS, acknowledged, now_ms};
+use crate::common::reply::Reply;
+use crate::sometimes;
+use futures_util::future::join_all;
+use hyper::Method;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+
+const QUEUE: &str = "queues/cron";
+const DEAD: &str = "queues/cron-dead";
+const TOPIC: &str = "topics/cron";
+const LINK: &str = "topics/cron/subscriptions/link";
+const RACE: &str = "queues/race";
+/// The longest deduplication window, in seconds.
+const WINDOW_S: u64 = 3;
+const JOBS: u64 = 4;
+
+/// Periodic jobs send the same body under the same key, directly or through a link, while `dedup_seconds` changes.
+/// Each acknowledged run must become a message of its own, even if the previous one is still queued or dead.
+pub(super) async fn reuse([mut sender, mut worker]: [Session; 2]) {
+    sender.0.put(DEAD, &json!({ "max_failures": 0 })).await;
+    let config = json!({ "dedup_seconds": 2, "dead_letter": "cron-dead", "max_failures": 0 });
+    sender.0.put(QUEUE, &config).await;
+    sender.0.put(TOPIC, &json!({ "dedup_seconds": 2 })).await;
+    sender.0.put(LINK, &json!({ "deliver_to": "cron" })).await;
+    let (runs, mut deliveries) = tokio::join!(send_runs(&mut sender), consume(&mut worker));
+    deliveries.extend(worker.drain(&[LINK], &[QUEUE, DEAD]).await);
+    for (body, runs) in runs {
+        let of_job = deliveries.iter().filter(|delivery| delivery.body == body);
+        let messages: BTreeSet<_> = of_job.map(|it| (it.source, &it.id)).collect();
+        if messages.len() < runs && worker.has_good_clocks() {
+            worker.violation(format!("run_lost: {runs} runs of {body}, delivered: {messages:?}"));
+        }
+    }
+}
+
+/// Returns the number of acknowledged runs of each job.
+async fn send_runs(session: &mut Session) -> BTreeMap<String, usize> {
+    let (mut runs, mut next_ms) = (BTreeMap::new(), [0; JOBS as usize]);
+    while session.is_running() {
+        session.0.pause(500).await;
+        let job = session.below(JOBS) as usize;
+        let (target, body) = ([QUEUE, TOPIC][job % 2], format!("job{job}"));
+        if now_ms() < next_ms[job] {
+            if session.below(8) == 0 {
+                let change = json!({ "dedup_seconds": 1 + session.below(WINDOW_S) });
+                session.call(Method::PATCH, target, Some(change)).await;
+            }
+            continue;
+        }
+        for _ in 0..3 {
+            let reply = session.send(target, json!({ "body": body, "dedup_id": body })).await;
+            if acknowledged(&reply).is_some() {
+                let count: &mut usize = runs.entry(body.clone()).or_default();
+                session.0.shared.saw(sometimes::SAME_BODY_AGAIN, u64::from(*count > 0));
+                *count += 1;
+                break;
+            }
+        }
+        next_ms[job] = now_ms() + WINDOW_S * 1_000 + TOLERANCE_MS;
+    }
+    runs
+}
+
+/// A slow consumer. Returns the deliveries that it tried to acknowledge.
+async fn consume(session: &mut Session) -> Vec<Delivery> {
+    let mut deliveries = Vec::new();
+    while session.is_running() {
+        session.0.pause(8_000).await;
+        for delivery in session.receive(QUEUE, 3, 3).await {
+            if session.below(2) == 0 {
+                session.poison(&delivery).await;
+            } else {
+                session.ack(&delivery).await;
+                deliveries.push(delivery);
+            }
+        }
+    }
+    deliveries
+}
+
+/// Three clients send different bodies under one key at once. At most one is acknowledged, that one is delivered,
+/// a rejected one is not, and 422 means that another body is delivered.
+pub(super) async fn race(mut sessions: [Session; 3]) {
+    sessions[0].0.put(RACE, &json!({ "ordering": "group", "max_failures": 0 })).await;
+    let (mut races, mut deliveries) = (Vec::new(), Vec::new());
+    while sessions[0].is_running() {
+        let key = races.len();
+        let sends = sessions.iter_mut().enumerate().map(|(racer, session)| async move {
+            let body = format!("{key}/{racer}");
+            let mut message = json!({ "body": body, "dedup_id": key.to_string() });
+            if key % 2 == 0 {
+                message["group"] = json!(format!("g{}", key % 8));
+            }
+            (body, session.send(RACE, message).await)
+        });
+        races.push(join_all(sends).await);
+        for delivery in sessions[0].receive(RACE, 5, 3).await {
+            sessions[0].ack(&delivery).await;
+            deliveries.push(delivery);
+        }
+        sessions[0].0.pause(1_500).await;
+    }
+    let session = &mut sessions[0];
+    deliveries.extend(session.drain(&[], &[RACE]).await);
+    let is_delivered = |body: &String| deliveries.iter().any(|it| it.body == *body);
+    for race in races {
+        let winners = race.iter().filter(|(_, reply)| acknowledged(reply).is_some()).count();
+        let is_wrong = |(body, reply): &(String, Reply)| match reply {
+            Reply::Answer(201, _) => !is_delivered(body),
+            Reply::Answer(422, _) => {
+                session.0.shared.saw(sometimes::RACE_LOST, 1);
+                is_delivered(body) || !race.iter().any(|(other, _)| is_delivered(other))
+            }
+            _ => false,
+        };
+        if (winners > 1 && session.has_good_clocks()) || race.iter().any(is_wrong) {
+            let delivered: Vec<_> = race.iter().map(|(body, _)| is_delivered(body)).collect();
+            session.violation(format!("key_race: {race:?}, delivered: {delivered:?}"));
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Clients that check their own laws: reused keys, racing keys, moves, timers, listings and group order.
+//!
+//! The laws of `common::check` identify a message by its queue and body. These clients send one body several times
+//! or move it between queues, so each keeps its own records and checks them once its queues are empty.
+
+mod keys;
+mod moves;
+mod order;
+mod timers;
+
+use crate::common::reply::{Reply, is_empty};
+use crate::workload::{Client, DRAIN, Shared};
+use hyper::Method;
+use serde_json::{Value, json};
+use std::rc::Rc;
+use tokio::task::{JoinHandle, spawn_local};
+
+/// How far the nodes may disagree with a client about a deadline, in ms.
+const TOLERANCE_MS: u64 = 2_000;
+/// How long a request may still take effect after its client has given up on it, in ms.
+const IN_FLIGHT_MS: u64 = 15_000;
+
+fn now_ms() -> u64 {
+    crate::clock::sim_now().as_millis() as u64
+}
+
+/// A delivery, as its consumer saw it.
+#[derive(Clone, Debug)]
+struct Delivery {
+    source: &'static str,
+    id: String,
+    body: String,
+    receipt: String,
+    /// When the receive request began and ended, in ms.
+    began_ms: u64,
+    ended_ms: u64,
+}
+
+/// A scenario's connection to the cluster.
+struct Session(Client);
+
+impl Session {
+    fn new(shared: &Rc<Shared>, (seed, nodes): (u64, usize), process: u64) -> Self {
+        Self(Client::new(shared, seed, 400 + process, nodes))
+    }
+
+    fn is_running(&self) -> bool {
+        !self.0.shared.healed.get()
+    }
+
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0.dice.below(bound)
+    }
+
+    async fn call(&mut self, method: Method, path: &str, body: Option<Value>) -> Reply {
+        self.0.log_in().await;
+        self.0.call(method, &format!("/{path}"), None, body, 0).await
+    }
+
+    /// Sends one message to a queue or topic.
+    async fn send(&mut self, target: &str, message: Value) -> Reply {
+        let body = json!({ "messages": [message] });
+        self.call(Method::POST, &format!("{target}/messages"), Some(body)).await
+    }
+
+    async fn receive(&mut self, source: &'static str, max: u64, lease_s: u64) -> Vec<Delivery> {
+        let request = json!({ "max_messages": max, "lease_seconds": lease_s });
+        let began_ms = now_ms();
+        let reply = self.call(Method::POST, &format!("{source}/leases"), Some(request)).await;
+        let Reply::Answer(200, response) = reply else { return Vec::new() };
+        let delivery = |message: &Value| {
+            let [id, body, receipt] = ["id", "body", "receipt"].map(|field| text(&message[field]));
+            Delivery { source, id, body, receipt, began_ms, ended_ms: now_ms() }
+        };
+        response["messages"].as_array().unwrap().iter().map(delivery).collect()
+    }
+
+    async fn ack(&mut self, delivery: &Delivery) -> Reply {
+        let Delivery { source, receipt, .. } = delivery;
+        self.call(Method::DELETE, &format!("{source}/leases/{receipt}"), None).await
+    }
+
+    async fn poison(&mut self, delivery: &Delivery) {
+        let path = format!("{}/leases/{}/releases", delivery.source, delivery.receipt);
+        self.call(Method::POST, &path, Some(json!({ "outcome": "poison" }))).await;
+    }
+
+    /// Receives and acknowledges messages until `links` and then `sources` are empty, in that order.
+    async fn drain(&mut self, links: &[&str], sources: &[&'static str]) -> Vec<Delivery> {
+        let (mut deliveries, until_ms) = (Vec::new(), now_ms() + DRAIN.as_millis() as u64);
+        while now_ms() < until_ms {
+            let count = deliveries.len();
+            for source in sources {
+                for delivery in self.receive(source, 100, 5).await {
+                    self.ack(&delivery).await;
+                    deliveries.push(delivery);
+                }
+            }
+            if deliveries.len() > count {
+                continue;
+            }
+            let mut is_done = true;
+            for path in links.iter().chain(sources) {
+                let is_drained = |stats: &Value| is_empty(stats) && stats["approximate"] == false;
+                let reply = self.call(Method::GET, path, None).await;
+                is_done &= matches!(reply, Reply::Answer(200, view) if is_drained(&view["stats"]));
+            }
+            if is_done {
+                return deliveries;
+            }
+            self.0.pause(1_000).await;
+        }
+        self.violation(format!("not_drained: {links:?} {sources:?}"));
+        deliveries
+    }
+
+    /// Records a broken law.
+    fn violation(&self, what: String) {
+        self.0.shared.violations.borrow_mut().push(what);
+    }
+
+    /// Whether the laws about time apply to this run.
+    fn has_good_clocks(&self) -> bool {
+        self.0.shared.has_good_clocks.get()
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap().to_owned()
+}
+
+/// The result of a send of one message, if it was acknowledged.
+fn acknowledged(reply: &Reply) -> Option<&Value> {
+    match reply {
+        Reply::Answer(201, response) => Some(&response["results"][0]),
+        _ => None,
+    }
+}
+
+/// Starts the scenarios of a seed. Each seed runs half of them, which keeps a run short.
+pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
+    let session = |process| Session::new(shared, (seed, nodes), process);
+    if (seed / 32 + seed / 16 + seed / 8 + seed).is_multiple_of(2) {
+        vec![
+            spawn_local(keys::reuse([0, 1].map(session))),
+            spawn_local(moves::run([2, 3, 4].map(session))),
+        ]
+    } else {
+        vec![
+            spawn_local(keys::race([5, 6, 7].map(session))),
+            spawn_local(timers::run([8, 9].map(session))),
+            spawn_local(order::run([10, 11].map(session))),
+        ]
+    }
+}

@@ -1,0 +1,75 @@
+//! A group keeps its order from the publish to the consumer: through a link that is paused now and then, and on a
+//! subscription.
+
+use super::{Delivery, Session, acknowledged};
+use crate::common::check::Outcome;
+use crate::sometimes;
+use hyper::Method;
+use serde_json::json;
+
+const TOPIC: &str = "topics/feed";
+const LINK: &str = "topics/feed/subscriptions/link";
+const SUBSCRIPTION: &str = "topics/feed/subscriptions/direct";
+const QUEUE: &str = "queues/ordered";
+const GROUPS: u64 = 3;
+
+pub(super) async fn run([mut publisher, mut worker]: [Session; 2]) {
+    let ordered = json!({ "ordering": "group", "max_failures": 0, "backoff_max_seconds": 0 });
+    publisher.0.put(QUEUE, &ordered).await;
+    publisher.0.put(TOPIC, &json!({})).await;
+    publisher.0.put(LINK, &json!({ "deliver_to": "ordered" })).await;
+    publisher.0.put(SUBSCRIPTION, &ordered).await;
+    let (published, mut deliveries) = tokio::join!(publish(&mut publisher), consume(&mut worker));
+    deliveries.extend(worker.drain(&[LINK], &[QUEUE, SUBSCRIPTION]).await);
+    for source in [QUEUE, SUBSCRIPTION] {
+        for group in &published {
+            let first =
+                |body| deliveries.iter().position(|it| (it.source, &it.body) == (source, body));
+            let positions: Vec<_> = group.iter().map(first).collect();
+            worker.0.shared.saw(sometimes::IN_ORDER, positions.len() as u64);
+            if positions.contains(&None) || (!positions.is_sorted() && worker.has_good_clocks()) {
+                worker.violation(format!("out_of_order: {source}: {group:?} at {positions:?}"));
+            }
+        }
+    }
+}
+
+/// Returns the acknowledged bodies of each group, in order.
+async fn publish(session: &mut Session) -> Vec<Vec<String>> {
+    let mut published = vec![Vec::new(); GROUPS as usize];
+    for number in 0.. {
+        if !session.is_running() {
+            break;
+        }
+        if session.below(8) == 0 {
+            let change = json!({ "paused": session.below(2) == 0 });
+            session.call(Method::PATCH, LINK, Some(change)).await;
+        }
+        let (group, body) = (session.below(GROUPS), format!("o{number}"));
+        let message = json!({ "body": body, "group": format!("g{group}") });
+        if acknowledged(&session.send(TOPIC, message).await).is_some() {
+            published[group as usize].push(body);
+        }
+        session.0.pause(800).await;
+    }
+    // A pause of unknown outcome may still be in flight.
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    let resume = json!({ "paused": false });
+    while session.call(Method::PATCH, LINK, Some(resume.clone())).await.settled() != Outcome::Done {
+        session.0.pause(500).await;
+    }
+    published
+}
+
+async fn consume(session: &mut Session) -> Vec<Delivery> {
+    let mut deliveries = Vec::new();
+    while session.is_running() {
+        let source = [QUEUE, SUBSCRIPTION][session.below(2) as usize];
+        for delivery in session.receive(source, 5, 3).await {
+            session.ack(&delivery).await;
+            deliveries.push(delivery);
+        }
+        session.0.pause(500).await;
+    }
+    deliveries
+}
