@@ -102,6 +102,23 @@ random_id!(
     LinkId
 );
 
+impl LinkId {
+    const DEAD_LETTERS: [u8; 4] = *b"dead";
+
+    /// The id of a link to a dead-letter queue, from a hash of its two ends.
+    #[must_use]
+    pub fn for_dead_letters(mut hash: [u8; 16]) -> Self {
+        hash[..Self::DEAD_LETTERS.len()].copy_from_slice(&Self::DEAD_LETTERS);
+        Self(hash)
+    }
+
+    /// Whether this may be a link to a dead-letter queue. One other link in 2^32 looks like one.
+    #[must_use]
+    pub fn may_carry_dead_letters(self) -> bool {
+        self.0.starts_with(&Self::DEAD_LETTERS)
+    }
+}
+
 /// Bytes of a [`RequesterId`] that differ between the tries of one request.
 const TRY_BYTES: usize = 4;
 

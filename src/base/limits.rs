@@ -424,9 +424,9 @@ pub const CALL_SLACK_TIME: Duration = Duration::from_millis(500);
 /// Receive requests of a reader that were withdrawn as a whole, and are remembered until none of their
 /// messages can arrive any more; more are refused as `overloaded`.
 pub const WITHDRAWN_MAX: usize = 4_096;
-/// Dead letters of a reader that were taken away and are remembered for an hour. Beyond that number, an
-/// earlier lease holder that acknowledges one is told that it is done with.
-pub const DEATHS_REMEMBERED_MAX: usize = 16_384;
+/// Moved messages and removed dead letters that a reader remembers for an hour. Beyond that, every acknowledgement
+/// of a settled message under an older lease gets 409.
+pub const MOVES_REMEMBERED_MAX: usize = 16_384;
 /// Pause after the first failed attempt to reach a node; each next one is twice as long, up to
 /// [`PEER_PAUSE_MAX`], and up to half shorter by chance.
 pub const PEER_PAUSE_MIN: Duration = Duration::from_millis(100);

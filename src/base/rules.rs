@@ -29,7 +29,7 @@ macro_rules! rules {
 
 rules! {
     /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
-    ALL: 27 = {
+    ALL: 28 = {
         /// Numbers of messages are drawn under the boot number of the running process.
         DotsNameTheBoot = "R10",
         /// A vote is about a content, not about a name alone.
@@ -59,11 +59,13 @@ rules! {
         OnlyHoldersEndLeases = "R29",
         /// "Not stored" needs the refusal of every replica.
         RefusedMeansNotWritten = "R30",
-        /// A replica refuses a purge if a key in it names a message that was stamped after the purge looked.
-        PurgeSparesLaterSends = "R31",
+        /// The name of a keyed message identifies one send, so a reused key makes a new name.
+        NamesIdentifyOneSend = "R31",
         /// A purge settles exactly what a majority had seen when it began, also where a replica lacks a
         /// message.
         PurgeCoversTheUnseen = "R32",
+        /// A replica remembers that a message was moved, and rejects the acknowledgement of an earlier lease.
+        MovesEndEarlierLeases = "R58",
         /// A home that promised a ballot accepts nothing lower.
         PromisesBind = "R37",
         /// A key is forgotten only when every replica has settled its message.
@@ -79,7 +81,7 @@ rules! {
         NoGrantOverOwnLease = "F9",
         /// A replica that does not have a grant promises to refuse its fence, before the grant is dropped.
         DisownedBallotsAreRefused = "F10",
-        /// A message is due when a majority of service clocks says so.
+        /// A message is due when a majority of the replicas finds it due.
         MajorityOfClocksDecides = "F11",
         /// The broker leases a message before it drops it or moves it to the dead letters.
         BrokerLeasesToo = "F18",

@@ -4,6 +4,7 @@
 use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Place;
 use crate::message::envelope::DeathReason;
+use crate::time::Moment;
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::RequesterId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -30,7 +31,29 @@ pub struct Attempt {
     pub redrives: u32,
     /// Wall time of the last redrive, in ms; 0: there was none.
     pub redriven_ms: u64,
+    /// The delay that replaces the sender's, if the message was rescheduled.
+    pub schedule: Option<Schedule>,
+    /// When it last died, was redriven or was rescheduled, in ms on this replica's service clock: see
+    /// [`Moment::service_ms`].
+    pub changed_ms: i64,
+    /// The broker holds this lease to move or reschedule the message.
+    pub is_move: bool,
 }
+
+/// The delay of a rescheduled message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Schedule {
+    /// The counter of the lease under which it was set. Of two schedules the one with the greater fence holds.
+    pub fence: u64,
+    /// When the delay began, in ms on the cluster clock.
+    pub from_ms: u64,
+    /// In ms.
+    pub delay_ms: u64,
+}
+
+/// The part of an attempt on which replicas converge by repair: the number of redrives, whether the message is dead,
+/// and the fence of its schedule (0: none). Of two fates the greater one is later.
+pub type Fate = (u32, bool, u64);
 
 /// The state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +135,44 @@ impl Rules {
 }
 
 impl Attempt {
+    /// An attempt at a message that has no history.
+    #[must_use]
+    pub fn new(place: Place, requester: RequesterId, counter: u64, hold: Hold) -> Self {
+        Self {
+            place,
+            counter,
+            requester,
+            receive_count: 0,
+            failure_count: 0,
+            hold,
+            death: None,
+            redrives: 0,
+            redriven_ms: 0,
+            schedule: None,
+            changed_ms: 0,
+            is_move: false,
+        }
+    }
+
+    /// This attempt with the redrives and the schedule of the one before it.
+    #[must_use]
+    pub fn following(self, last: Option<&Self>) -> Self {
+        let Self { redrives, redriven_ms, schedule, .. } = *last.unwrap_or(&self);
+        Self { redrives, redriven_ms, schedule, ..self }
+    }
+
+    /// Its [`Fate`].
+    #[must_use]
+    pub fn fate(&self) -> Fate {
+        (self.redrives, self.death.is_some(), self.schedule.map_or(0, |it| it.fence))
+    }
+
+    /// Whether the message may live on in another queue once it is settled under this attempt [R58].
+    #[must_use]
+    pub fn may_live_on(&self) -> bool {
+        self.is_move || self.death.is_some()
+    }
+
     /// Whether the lease runs.
     #[must_use]
     pub fn is_held(&self, now_ms: u64) -> bool {
@@ -131,10 +192,11 @@ impl Attempt {
         Self { requester: RequesterId([0; 16]), ..self }
     }
 
-    /// Whether the lease ran out.
+    /// Whether a consumer's lease ran out.
     #[must_use]
     pub fn is_lapsed(&self, now_ms: u64) -> bool {
         rule_on(Rule::LapsesCountAsFailures)
+            && !self.is_move
             && matches!(self.hold, Hold::Leased { until_ms } if until_ms <= now_ms)
     }
 
@@ -150,13 +212,21 @@ impl Attempt {
         self.death.is_some() && !self.is_held(now_ms)
     }
 
-    /// The wall time from which the retention counts anew, in ms: that of the message's death or of its
-    /// redrive. `None`: it never died, so its time to live still holds [R35].
+    /// Whether the message has ever died, so that its time to live no longer applies [R35].
     #[must_use]
-    pub fn retained_since_ms(&self) -> Option<u64> {
-        let since_ms = self.death.map(|death| death.died_ms);
-        let since_ms = since_ms.or((self.redrives > 0).then_some(self.redriven_ms));
-        since_ms.filter(|_| rule_on(Rule::DeathEndsTheTimeToLive))
+    pub fn has_died(&self) -> bool {
+        (self.death.is_some() || self.redrives > 0) && rule_on(Rule::DeathEndsTheTimeToLive)
+    }
+
+    /// The latest death, redrive or rescheduling. The retention counts again from there [R35].
+    #[must_use]
+    pub fn changed(&self) -> Option<Moment> {
+        let wall_ms = match self.death {
+            _ if !self.has_died() => self.schedule?.from_ms,
+            Some(death) => death.died_ms,
+            None => self.redriven_ms,
+        };
+        Some(Moment { wall_ms, service_ms: self.changed_ms })
     }
 
     /// When the message is due again, on the service clock, in ms.
@@ -222,10 +292,7 @@ pub fn judge_settle(
         // A settled message is never granted again, so an ack counts, whichever lease settled it; but not
         // while another lease runs here, as its holder may be about to get the message [F4].
         let outlives = |last: &Attempt| last.is_held(now_ms) && !last.is_of(item);
-        // The message died and was moved away under another lease: it goes on elsewhere.
-        let was_dead = |last: &Attempt| last.death.is_some() && !last.is_of(item);
         return match item.action {
-            SettleAction::Ack if last.is_some_and(was_dead) => SettleVote::Lost,
             SettleAction::Ack
                 if rule_on(Rule::SettlingNeedsTheLease) && last.is_some_and(outlives) =>
             {
@@ -256,7 +323,8 @@ pub fn judge_settle(
         match (last.hold, item.action) {
             (Hold::Leased { .. }, _) => true,
             // A repeated release is answered as before; any other action under this lease comes too late.
-            (Hold::Released { .. } | Hold::Dead, SettleAction::Release { .. }) => true,
+            (Hold::Released { .. } | Hold::Dead, SettleAction::Release { .. })
+            | (Hold::Released { .. }, SettleAction::Reschedule { .. }) => true,
             (Hold::Released { .. } | Hold::Dead, _) => false,
         }
     } else {
@@ -276,6 +344,12 @@ pub fn judge_settle(
 #[must_use]
 pub fn copied(own: Option<Attempt>, told: Attempt, now_ms: u64) -> Option<Attempt> {
     let Some(own) = own else { return Some(told) };
+    let (next, schedule) = (with_later_fate(own, told, now_ms), own.schedule.max(told.schedule));
+    (next.is_some() || schedule != own.schedule)
+        .then(|| Attempt { schedule, ..next.unwrap_or(own) })
+}
+
+fn with_later_fate(own: Attempt, told: Attempt, now_ms: u64) -> Option<Attempt> {
     let fate = |it: &Attempt| (it.redrives, it.death.is_some());
     let kept = lease_of_two(own, told, now_ms);
     let later = if fate(&told) > fate(&own) { told } else { own };
@@ -332,6 +406,9 @@ mod tests {
             death: None,
             redrives: 0,
             redriven_ms: 0,
+            schedule: None,
+            changed_ms: 0,
+            is_move: false,
         }
     }
 
@@ -393,16 +470,6 @@ mod tests {
         let other = attempt(Y, 6, Hold::Leased { until_ms: 600 });
         let told = |now_ms| judge_settle(Some(&other), false, true, &ack, now_ms);
         assert_eq!((told(599), told(600)), (SettleVote::Lacking, SettleVote::Counted));
-    }
-
-    #[test]
-    fn f4_an_earlier_holder_cannot_acknowledge_a_dead_letter_that_was_moved() {
-        let death = Death { reason: DeathReason::MaxFailures, died_ms: 7 };
-        let moved = Attempt { death: Some(death), ..attempt(Y, 6, Hold::Leased { until_ms: 100 }) };
-        let told = |by, counter| {
-            judge_settle(Some(&moved), false, true, &item(by, counter, SettleAction::Ack), 50)
-        };
-        assert_eq!((told(X, 5), told(Y, 6)), (SettleVote::Lost, SettleVote::Counted));
     }
 
     #[test]

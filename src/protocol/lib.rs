@@ -20,3 +20,4 @@ pub mod record;
 pub mod register;
 pub mod settings;
 pub mod stream;
+pub mod time;

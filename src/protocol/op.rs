@@ -2,7 +2,7 @@
 //! structs never change their fields.
 
 use super::lease::Attempt;
-use super::stream::{Identity, Mark, Place, PurgeScope, SubscriptionSet};
+use super::stream::{Identity, Mark, Place, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::layout::view::ViewId;
@@ -99,6 +99,8 @@ pub enum Purpose {
     Expire,
     /// To mark expired messages as dead: granted like [`Self::Expire`], and held like [`Self::Bury`].
     BuryExpired,
+    /// To move or reschedule messages, in any state but leased or expired.
+    Move,
 }
 
 impl Purpose {
@@ -119,17 +121,15 @@ pub struct LeaseDot {
     /// For a message of a topic: the subscriptions for which it is unsettled at the sending replica.
     /// Subscriptions that were added later are not named.
     pub open: Vec<SubscriptionId>,
-    /// How long the sending replica has had the message, in ms.
-    pub age_ms: u64,
-    /// For a keyed message: which content is meant, as several may have been sent under its key [R11].
-    pub content_mac: Option<[u8; 32]>,
+    /// With `envelope`: see [`crate::time::Moment::retained_from_ms`].
+    pub retained_from_ms: u64,
 }
 
 impl LeaseDot {
-    /// A message that every replica should have, of one content only.
+    /// A message that every replica should have.
     #[must_use]
     pub fn bare(place: Place) -> Self {
-        Self { place, envelope: None, open: Vec::new(), age_ms: 0, content_mac: None }
+        Self { place, envelope: None, open: Vec::new(), retained_from_ms: 0 }
     }
 }
 
@@ -197,6 +197,13 @@ pub enum SettleAction {
     Renew {
         /// In ms.
         duration_ms: u64,
+    },
+    /// The lease is given back, and the message gets a new delay in place of the sender's.
+    Reschedule {
+        /// When the delay begins, in ms on the cluster clock.
+        from_ms: u64,
+        /// In ms.
+        delay_ms: u64,
     },
 }
 
@@ -282,7 +289,7 @@ impl Request {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SubscriptionOp {
     /// Settle exactly these for a reader, whatever grants exist [R32].
-    Purge(SubscriptionId, PurgeScope),
+    Purge(SubscriptionId, DotSet),
     /// The next version of the set of subscriptions that read the topic.
     Put(SubscriptionSet),
     /// Messages that a new reader gets although they are older than it.
@@ -314,7 +321,7 @@ pub enum Answer {
     /// Messages present, leased ones included; of a purge: messages taken out.
     Counted(u64),
     /// The messages seen.
-    Seen(PurgeScope),
+    Seen(DotSet),
     /// The set, or the adopted messages, are durable here.
     Joined,
     /// For each ballot, whether it is refused from now on.
@@ -385,14 +392,16 @@ pub enum StoreVote {
     Stored,
     /// It was here already, or was settled.
     Known,
-    /// Its name is taken by another content [R11]: nothing was written.
-    OtherContent,
+    /// Another message occupies its deduplication key [F2]: nothing was written.
+    KeyTaken {
+        /// The other message.
+        by: KeyedId,
+        /// Whether it has the same content.
+        is_same_content: bool,
+    },
     /// A minted message was here already, or was settled. The number is the greatest that this replica has
     /// seen of its origin: if the origin never drew it, the vote does not count [R14].
     KnownUpTo(u64),
-    /// An earlier message with the same key is still unsettled here, though its window is over: nothing was
-    /// written. Replicas that know the earlier one to be settled store this one as new [F1].
-    Earlier,
 }
 
 /// A replica's verdict on leasing one message.
@@ -428,7 +437,7 @@ pub enum LeaseVote {
         /// How often.
         failures: Failures,
     },
-    /// The message that is stored here under that name has another content [R11].
+    /// Another message occupies its deduplication key here [F2].
     OtherContent,
 }
 

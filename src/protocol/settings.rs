@@ -47,6 +47,9 @@ settings! {
         10 max_in_flight: i32 = 120_000, count(1, 1_000_000);
         /// Stops delivery: receives return no messages, and a subscription moves none to its queue.
         14 paused: bool = false, Boolean;
+        /// The delivery order: oldest first as long as nothing fails (best effort), or one message of each group
+        /// at a time (group).
+        12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable; // [F20]
     }
     // Queues and topics.
     retention {
@@ -66,9 +69,6 @@ settings! {
         /// How long a new message waits before it can be received, unless its sender specifies a delay. It must
         /// not exceed the retention.
         5 delay_seconds: i32 = 0, seconds(0, TEN_YEARS);
-        /// The delivery order: oldest first as long as nothing fails (best effort), or one message of each group
-        /// at a time (group).
-        12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable; // [F20]
         /// Turns a message whose TTL or retention has expired into a dead letter instead of dropping it.
         16 dead_letter_expired: bool = false, Boolean;
     }

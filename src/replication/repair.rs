@@ -90,9 +90,9 @@ impl Replica {
             RepairRequest::Settled(stream, ids) => {
                 self.tell(stream, |s, _| RepairAnswer::Settled(s.are_settled(&ids))).await
             }
-            RepairRequest::AreOver(stream, places) => {
+            RepairRequest::AreOver(stream, messages) => {
                 let told =
-                    |s: &mut Stream, now_ms| RepairAnswer::Settled(s.are_over(&places, now_ms));
+                    |s: &mut Stream, now_ms| RepairAnswer::Settled(s.are_over(&messages, now_ms));
                 self.tell(stream, told).await
             }
             RepairRequest::HaveLeft(stream, reader, dots) => {
@@ -103,8 +103,8 @@ impl Replica {
                 self.tell(stream, |s, _| RepairAnswer::Set((**s.set()).clone())).await
             }
             RepairRequest::Keyed(stream, bucket, after) => {
-                self.tell(stream, |s, now_ms| {
-                    let facts = s.keyed_facts(bucket, after, FACTS_MAX, now_ms);
+                self.tell(stream, |s, _| {
+                    let facts = s.keyed_facts(bucket, after, FACTS_MAX);
                     RepairAnswer::Keyed(s.set().mark(), facts)
                 })
                 .await
@@ -115,12 +115,13 @@ impl Replica {
                 })
                 .await
             }
-            RepairRequest::Contents(stream, ids) => {
-                self.tell(stream, |s, now_ms| RepairAnswer::Contents(s.contents(&ids, now_ms)))
-                    .await
+            RepairRequest::Holds(stream, ids) => {
+                let held = |s: &Stream| ids.iter().map(|id| s.is_known(Dot::Keyed(*id))).collect();
+                self.tell(stream, |s, _| RepairAnswer::Settled(held(s))).await
             }
-            RepairRequest::WaitingContents(stream, ids) => {
-                self.tell(stream, |s, _| RepairAnswer::Contents(s.waiting_contents(&ids))).await
+            RepairRequest::Conflicts(stream, conflicts) => {
+                let held = |s: &Stream| conflicts.iter().map(|it| s.holding(it)).collect();
+                self.tell(stream, |s, _| RepairAnswer::Holdings(held(s))).await
             }
             RepairRequest::SetVersion(stream) => {
                 self.tell(stream, |s, _| RepairAnswer::SetVersion(s.set().version)).await
@@ -260,10 +261,10 @@ impl Replica {
         let (kept, damaged, next) = read.map_err(|error| self.note_unread(stream, &error))?;
         // The next summary names these holes, so the peer knows that it has to ask other replicas.
         damaged.into_iter().for_each(|place| self.note_hole(cell, place));
-        let messages = self.look(cell, |state, now_ms| {
+        let messages = cell.decide(|state| {
             let repaired = |kept: tertulia_protocol::message::envelope::Kept| Repaired {
                 open: state.open_for_whom(kept.envelope.header.dot),
-                age_ms: now_ms.saturating_sub(kept.received_ms),
+                retained_from_ms: state.retained_from_ms(&kept),
                 envelope: kept.envelope,
             };
             // Messages that were settled while they were read are left out.
@@ -302,22 +303,22 @@ impl Replica {
     }
 }
 
-/// Rounds at once that ask the other replicas which contents stand.
-const CONTENTS_ASKED_MAX: usize = 4;
+/// Concurrent rounds that check which keyed messages a majority holds.
+const MAJORITY_CHECKS_MAX: usize = 4;
 
 /// Brings this node's replica up to what the others know.
 pub struct Repairer {
     coordinator: Arc<Coordinator>,
     replica: Arc<Replica>,
-    /// Held during a round that asks the other replicas which contents stand.
-    contents_asked: Semaphore,
+    /// Held during a round that checks which keyed messages a majority holds.
+    majority_checks: Semaphore,
 }
 
 impl Repairer {
     pub(super) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
         let (coordinator, replica) = (coordinator.clone(), coordinator.replica().clone());
-        let contents_asked = Semaphore::new(CONTENTS_ASKED_MAX);
-        Arc::new(Self { coordinator, replica, contents_asked })
+        let majority_checks = Semaphore::new(MAJORITY_CHECKS_MAX);
+        Arc::new(Self { coordinator, replica, majority_checks })
     }
 
     pub(super) async fn ask_repair(
@@ -368,7 +369,7 @@ impl Repairer {
             let Some(last) = facts.last() else { return refused.map_or(Ok(()), Err) };
             after = Some(last.id);
             let is_end = facts.len() < FACTS_MAX;
-            self.settle_contents(stream, cell, &facts).await?;
+            self.resolve_conflicts(stream, cell, &facts).await?;
             let size = (WriteClass::Reserve, facts.len() * ROW_BYTES);
             let lacking = self
                 .replica

@@ -37,6 +37,7 @@ use tertulia_protocol::op::{
     Answer, Change, OpHeader, ReplicaRefusal, Reply, Request, Seal, SettleOp, SubscriptionOp, Voter,
 };
 use tertulia_protocol::stream::{Bounds, Stream, StreamKind};
+use tertulia_protocol::time::ClockOffset;
 use tertulia_store::{Admission, Flush, NoRoom, Store, StoreClosed, Ticket, WriteClass};
 use timers::Timers;
 use unrepaired::Unrepaired;
@@ -185,13 +186,19 @@ impl Replica {
         &self.parts.lapses
     }
 
-    /// Reads or changes a stream's state for all its readers at once, under its current settings.
+    /// The service clock's reading in ms, and how far the cluster clock is from it.
+    pub(super) fn clocks(&self) -> (u64, ClockOffset) {
+        // In this order, a thread that is preempted in between makes deadlines later, never earlier.
+        let wall_ms = self.parts.hlc.wall_ms();
+        let now_ms = self.parts.service.now_ms();
+        (now_ms, ClockOffset::between(now_ms, wall_ms))
+    }
+
+    /// Reads or changes a stream's state for all its readers at once, at the current time.
     pub(super) fn look<T>(&self, cell: &StreamCell, look: impl FnOnce(&mut Stream, u64) -> T) -> T {
-        let (bounds, now_ms) = (self.bounds(cell.generation), self.parts.service.now_ms());
+        let (now_ms, offset) = self.clocks();
         cell.decide(|stream| {
-            if let Some((_, bounds)) = bounds {
-                stream.remember_for(bounds.dedup_ms);
-            }
+            stream.set_clock(offset, now_ms);
             look(stream, now_ms)
         })
     }
@@ -217,9 +224,8 @@ impl Replica {
         reader: SubscriptionId,
         decide: impl FnOnce(&mut Stream, u64) -> T,
     ) -> T {
-        let now_ms = self.parts.service.now_ms();
         let rules = settings::reader(&self.parts.catalog, cell.generation, reader);
-        let (result, ready, dead, doomed, next) = cell.decide(|stream| {
+        let (result, ready, dead, doomed, next) = self.look(cell, |stream, now_ms| {
             let before = stream.counts(reader);
             stream.govern(reader, rules, now_ms);
             stream.wake(reader, now_ms);
@@ -398,7 +404,7 @@ impl Replica {
 
     async fn context(&self, header: &OpHeader) -> Result<(Ticket, Answer), ReplicaRefusal> {
         let cell = self.cell_of(header).await?;
-        let seen = cell.decide(|stream| stream.purge_scope());
+        let seen = cell.decide(|stream| stream.seen());
         Ok((self.parts.store.barrier(), Answer::Seen(seen)))
     }
 
@@ -420,7 +426,7 @@ impl Replica {
         let (ticket, answer) = cell.decide(|stream| {
             let (answer, changes) = match op {
                 SubscriptionOp::Purge(id, scope) => {
-                    let (count, changes) = stream.purge_within(version, *id, scope, now_ms)?;
+                    let (count, changes) = stream.purge(version, *id, scope, now_ms)?;
                     (Answer::Counted(count), changes)
                 }
                 SubscriptionOp::Put(set) => {

@@ -113,6 +113,10 @@ impl Operations {
             Forwarded::Kept(target) => {
                 Forwardee::Kept(self.kept_here(&self.targeted(target, deadline).await?).await?)
             }
+            Forwarded::Take(target, reader, places) => {
+                let stream = self.targeted(target, deadline).await?;
+                Forwardee::Taken(self.take_to_move(&stream, reader, places).await?)
+            }
             Forwarded::Census => Forwardee::Census(self.count_dispatched().await),
             Forwarded::Adopt(target, reader, filter) => {
                 let stream = self.targeted(target, deadline).await?;

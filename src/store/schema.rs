@@ -15,7 +15,7 @@ use tertulia_base::rng::{Rng, SystemRng};
 /// The row of `Table::Node` that names the schema: four bytes, little endian.
 pub(super) const SCHEMA_KEY: &[u8] = b"schema_version";
 /// The schema this program reads and writes.
-const SCHEMA_VERSION: u32 = 7;
+const SCHEMA_VERSION: u32 = 8;
 /// The row that has the [`JournalPosition`].
 const JOURNAL_KEY: &[u8] = b"journal";
 /// With a closed segment's number behind it, the row that says how many of its bytes are in use.

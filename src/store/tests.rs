@@ -183,7 +183,7 @@ async fn r7_a_panic_in_a_commit_fails_the_store() {
 #[tokio::test]
 async fn another_schema_is_refused_with_the_remedy() {
     for (schema, remedy) in
-        [(8u32, "start the version that wrote it"), (6, "move or delete the data directory")]
+        [(9u32, "start the version that wrote it"), (6, "move or delete the data directory")]
     {
         let home = Home::new();
         let store = home.start(0);

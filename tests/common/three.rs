@@ -27,6 +27,7 @@ use tertulia_metadata::{Catalog, Draft, HomesParts, Layouts, Registers};
 use tertulia_net::membership::Members;
 use tertulia_net::rpc;
 use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tertulia_protocol::crdt::dot::{Dot, Origin};
 use tertulia_protocol::layout::members::Layout;
 use tertulia_protocol::layout::placement::Placement;
@@ -54,6 +55,7 @@ use tertulia_replication::operations::settle::Settled;
 use tertulia_replication::operations::wait::Listening;
 use tertulia_replication::operations::wire::{FORWARD_CALL, Forwarded, Forwardee};
 use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorParts, StreamRef};
+use tertulia_replication::quorum::deadline::Deadline;
 use tertulia_replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
 use tertulia_replication::repair::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
 use tertulia_replication::replica::damaged::Damaged;
@@ -801,11 +803,24 @@ impl Three {
         self.finished(operations.store(&stream.anew(), &sender, vec![message], all)).await.remove(0)
     }
 
-    /// Sends a message as another user. It does not wait for the replicas beyond a majority.
+    /// Has a node coordinate a send itself, as after a failover, even if it has a key or a group.
+    pub async fn coordinate_at(&self, node: usize, message: Outgoing) -> Stored {
+        let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
+        let (operations, stream) = (&self.0.members[node].operations, self.forwarded_to(node));
+        self.finished(operations.store(&stream, &sender, vec![message], false)).await.remove(0)
+    }
+
+    /// The stream of an operation that was forwarded to a node, and so runs there.
+    fn forwarded_to(&self, node: usize) -> StreamRef {
+        let deadline = Deadline::handed_on(Duration::from_secs(60));
+        StreamRef { deadline, ..self.0.members[node].stream.clone() }
+    }
+
+    /// Has node 0 coordinate a send of another user. It does not wait for the replicas beyond a majority.
     pub async fn send_by(&self, user: u8, message: Outgoing) -> Stored {
         let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
-        let Member { operations, stream, .. } = &self.0.members[0];
-        operations.store(&stream.anew(), &sender, vec![message], false).await.remove(0)
+        let (operations, stream) = (&self.0.members[0].operations, self.forwarded_to(0));
+        operations.store(&stream, &sender, vec![message], false).await.remove(0)
     }
 
     pub async fn send_all_at(&self, node: usize, messages: Vec<Outgoing>) {
@@ -926,11 +941,17 @@ impl Three {
     }
 
     /// Browses all messages through a node. Returns how many are shown.
-    pub async fn browse_at(&self, node: usize) -> usize {
+    pub async fn browse_at(&self, node: usize) -> Result<usize, ReplicaRefusal> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        let browse = Browse { state: None, after: None, limit: 100, bytes_max: 1 << 20 };
+        let browse = Browse {
+            only_dead_letters: false,
+            state: None,
+            after: None,
+            limit: 100,
+            bytes_max: 1 << 20,
+        };
         let seen = operations.browse(&stream.anew(), SubscriptionId::QUEUE, browse, 600_000).await;
-        seen.unwrap().items.len()
+        seen.map(|seen| seen.items.len())
     }
 
     /// Moves all messages that were sent without a key along that link, through a node.
@@ -1103,6 +1124,19 @@ impl Three {
     pub async fn store_only_at(&self, node: usize, dot: Dot) -> Answer {
         let header = self.0.members[node].stream.header();
         self.store_of_at(node, header, dot).await
+    }
+
+    /// Stores a message under a key at one node only.
+    pub async fn occupy_key_at(&self, node: usize, key: DedupKey) {
+        let Member { replica, stream, .. } = &self.0.members[node];
+        let window = DedupWindow::new(key, SystemClock.wall_ms(), 600_000);
+        let Request::Store(mut op) =
+            store_request(stream.header(), Dot::Keyed(window.name(&[0; 32])))
+        else {
+            unreachable!()
+        };
+        Arc::make_mut(&mut op.envelopes[0]).header.dedup = Some(window);
+        replica.handle(&Request::Store(op)).await.unwrap();
     }
 
     /// Asks a node to store a message in a stream without a record. Returns the answer, and how many messages

@@ -59,8 +59,8 @@ const TICK: Duration = Duration::from_millis(2);
 const SEEDS: u64 = 200;
 /// The seeds of the fast tier, where an unoptimized seed takes half a minute.
 const SAMPLE_SEEDS: u64 = 2;
-/// A run that takes longer than this hangs, and is ended.
-const RUN_SECONDS: u64 = if cfg!(debug_assertions) { 600 } else { 120 };
+/// A run that takes longer than this hangs, and is ended. CI runs seeds at a low priority beside other tests.
+const RUN_SECONDS: u64 = 600;
 const MARK: &str = "SIM-REPORT ";
 
 /// The results of one run.

@@ -117,7 +117,7 @@ function why(message, { view }) {
   if (view.config.paused) return t("obstacle.paused");
   if (death) return t("why.letter", { name: death.queue });
   if ("status" in view && view.status !== "active") return t("obstacle.suspended");
-  if (message.group && "my_rights" in view && view.config.ordering === "group") return t("why.group");
+  if (message.group && view.config.ordering === "group") return t("why.group");
   if ((view.stats?.leased ?? 0) >= (view.config.max_in_flight ?? Infinity)) return t("obstacle.inFlight");
   return t(view.stats?.receivers_waiting || view.stats?.leased ? "why.turn" : "why.nobody");
 }

@@ -244,7 +244,7 @@ export const MESSAGES_TEXTS = {
     "Está listo, pero ningún consumidor pide mensajes ahora.",
   ],
   reschedule: ["Reschedule", "Reprogramar"],
-  "reschedule.text": ["The message is stored anew, under another id.", "El mensaje se guarda de nuevo, con otro id."],
+  "reschedule.text": ["The message keeps its id and its place.", "El mensaje conserva su id y su lugar."],
   "reschedule.delay": ["Due in (seconds)", "Listo en (segundos)"],
   "reschedule.done": ["The message is due at {time}.", "El mensaje estará listo: {time}."],
   consumers: ["Consumers", "Consumidores"],

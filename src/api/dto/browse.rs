@@ -283,7 +283,7 @@ impl From<RescheduleRequest> for Due {
 /// A delayed message with its new time.
 #[derive(Debug, Object, Serialize)]
 pub struct RescheduleResult {
-    /// Its new id; the old one names nothing any more.
+    /// Its id, which has not changed.
     pub id: String,
     /// When it is due.
     pub ready_at: Time,

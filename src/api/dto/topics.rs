@@ -11,9 +11,6 @@ use tertulia_broker::{self as broker, Broker, Caller, Entry, TopicChange};
 use tertulia_protocol::record::Topic;
 
 /// The settings of a topic. Every field is optional in a request; a response has all that are set.
-///
-/// Regardless of `dedup_seconds`, a subscription that delivers into a queue treats an identical message with the same
-/// key as a duplicate for about two minutes, and for as long as the first one waits in the queue.
 #[derive(Clone, Debug, Object, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicConfig {

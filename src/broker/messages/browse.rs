@@ -78,6 +78,7 @@ impl Messaging {
         let place = |bytes: Vec<u8>| postcard::from_bytes::<Place>(&bytes).ok();
         let browse = Browse {
             state: state.map(standing),
+            only_dead_letters: false,
             after: list.after(&self.keys, cursor)?.and_then(place),
             limit,
             bytes_max: self.memory.page_bytes_max(),

@@ -16,6 +16,7 @@ use tertulia_protocol::stream::MessageId;
 use tertulia_replication::maintenance::links::{Link, Tells};
 use tertulia_replication::operations::send::Stored;
 use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_replication::replica::settings;
 
 /// Messages moved in one batch.
 const CHUNK: usize = 100;
@@ -77,6 +78,10 @@ impl Messaging {
             (link, self.move_within_quotas(&link.target, moving))
         });
         is_some_left |= self.run_moves(forwards.collect()).await.is_err();
+        // A message stays on an ordered link while an older one of its group is there.
+        is_some_left |= links
+            .iter()
+            .any(|link| settings::reader(&self.catalog, record.generation, link.reader).is_grouped);
         if is_some_left {
             self.coordinator.replica().left_over().note(record.generation);
         }
@@ -165,7 +170,7 @@ impl Messaging {
             .chain_update(reader.0)
             .chain_update(record.generation.0)
             .finalize();
-        let id = LinkId(hash[..16].try_into().expect("16 of 32 bytes"));
+        let id = LinkId::for_dead_letters(hash[..16].try_into().expect("16 of 32 bytes"));
         let target = self.objects.stream_of(&record, queue).ok()?;
         Some(Link { id, source, reader, target, tells: Tells::Death(at) })
     }

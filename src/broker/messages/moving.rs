@@ -41,10 +41,7 @@ impl Route {
         }
         let has_ttl = seen.header.ttl_ms > 0 && !seen.has_died;
         let ttl_ms = if has_ttl { seen.expires_in_ms.max(1) } else { 0 };
-        let mut message = Outgoing { delay_ms, ttl_ms, ..successor(&self.from, seen, &self.to) };
-        // Otherwise a redrive of the other queue would take it for a dead letter, and send it away.
-        message.content.died = None;
-        Some(message)
+        Some(Outgoing { delay_ms, ttl_ms, ..successor(&self.from, seen, &self.to) })
     }
 }
 
@@ -107,8 +104,13 @@ impl Messaging {
         let mut after = None;
         while (done.moved as usize) < max && Instant::now() < ends {
             let limit = PAGE.min(max - done.moved as usize);
-            let browse =
-                Browse { state: None, after, limit, bytes_max: self.memory.page_bytes_max() };
+            let browse = Browse {
+                state: None,
+                only_dead_letters: false,
+                after,
+                limit,
+                bytes_max: self.memory.page_bytes_max(),
+            };
             let looking =
                 self.operations.browse(&from.stream, from.reader, browse, from.retention_ms);
             let page = self.or_refusal(&from.address, looking.await).await?;
@@ -138,7 +140,7 @@ impl Messaging {
         ids: &[String],
         done: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        for id in ids {
+        for id in self.oldest_first(by, Source::Queue(queue), ids).await? {
             let (from, id) = self.reading_with(by, Source::Queue(queue), Right::Manage, id).await?;
             if from.stream.generation != route.from.stream.generation {
                 return Err(Refusal::MessageNotFound);
@@ -160,10 +162,14 @@ impl Messaging {
         done: &mut RedriveReport,
     ) -> BrokerResult<()> {
         let _memory = self.charge(by, all.iter().map(|seen| &seen.content))?;
+        // Groups that are held from a later message of this page on must not hold the earlier ones.
+        let mut held_before = route.held_groups.clone();
         let going: Vec<_> =
             all.iter().filter_map(|seen| Some((seen, route.successor(seen)?))).collect();
         done.skipped += whole((all.len() - going.len()) as u64);
         let going = going.into_iter().map(|(seen, message)| (seen, &route.to, message)).collect();
-        self.requeue_all(&route.from, going, &mut done.moved).await
+        let result = self.requeue_all(&route.from, going, &mut held_before, done).await;
+        route.held_groups.extend(held_before);
+        result
     }
 }

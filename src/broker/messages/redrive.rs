@@ -7,7 +7,7 @@ use super::requeue::successor;
 use super::sources::{Reading, Source};
 use super::stats::QueueStats;
 use crate::{BrokerResult, Caller, Outcome, Refusal};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{Ending, Right};
 use tertulia_protocol::stream::Standing;
@@ -122,23 +122,21 @@ impl Messaging {
         let ends = Instant::now() + OPERATION_TIME / 2;
         let mut browse = Browse {
             state: None,
+            only_dead_letters: true,
             after: None,
             limit: PAGE,
             bytes_max: self.memory.page_bytes_max(),
         };
+        let mut held_groups = BTreeSet::new();
         while from.is_queue() {
             let looking =
                 self.operations.browse(&from.stream, from.reader, browse, from.retention_ms);
             let mut page = self.or_refusal(&from.address, looking.await).await?;
-            let seen = page.items.len();
+
             page.items.retain(|seen| seen.content.died.is_some());
-            // A whole page without a letter: this is no dead-letter queue, and its backlog is not read.
-            if page.items.is_empty() && seen > 0 {
-                break;
-            }
             let _memory = self.charge(by, page.items.iter().map(|seen| &seen.content))?;
             let room = max.saturating_sub(done.moved as usize);
-            let left = self.send_back(by, from, page.items, room, done).await?;
+            let left = self.send_back(by, from, page.items, (room, &mut held_groups), done).await?;
             if left > 0 || (page.next.is_some() && Instant::now() >= ends) {
                 return Ok(false);
             }
@@ -148,6 +146,24 @@ impl Messaging {
         Ok(true)
     }
 
+    /// Sorts message ids into the order of their queue, so that moving them keeps the order of each group.
+    pub(super) async fn oldest_first<'a>(
+        &self,
+        by: &Caller,
+        source: Source<'_>,
+        ids: &'a [String],
+    ) -> BrokerResult<Vec<&'a String>> {
+        let mut placed = Vec::with_capacity(ids.len());
+        for text in ids {
+            let (from, id) = self.reading_with(by, source, Right::Manage, text).await?;
+            let finding = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
+            let seen = self.or_refusal(&from.address, finding.await).await?;
+            placed.push((seen.map(|it| it.place), text));
+        }
+        placed.sort();
+        Ok(placed.into_iter().map(|(_, text)| text).collect())
+    }
+
     async fn redrive_named(
         &self,
         by: &Caller,
@@ -155,12 +171,12 @@ impl Messaging {
         ids: &[String],
         done: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        for id in ids {
+        for id in self.oldest_first(by, source, ids).await? {
             let (from, id) = self.reading_with(by, source, Right::Manage, id).await?;
             let finding = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
             match self.or_refusal(&from.address, finding.await).await? {
                 Some(seen) if seen.content.died.is_some() && from.is_queue() => {
-                    self.send_back(by, &from, vec![seen], 1, done).await?;
+                    self.send_back(by, &from, vec![seen], (1, &mut BTreeSet::new()), done).await?;
                 }
                 Some(seen) if seen.standing == Standing::Dead => {
                     match self.operations.redrive_at(&from.stream, from.reader, seen.place).await {
@@ -182,7 +198,7 @@ impl Messaging {
         by: &Caller,
         from: &Reading,
         messages: Vec<Seen>,
-        max: usize,
+        (max, held_groups): (usize, &mut BTreeSet<String>),
         done: &mut RedriveReport,
     ) -> BrokerResult<usize> {
         let mut origins: BTreeMap<&str, Option<Reading>> = BTreeMap::new();
@@ -200,15 +216,13 @@ impl Messaging {
                 Some(to) => {
                     if found < max {
                         let only_for = (!to.is_queue()).then_some(to.reader);
-                        let mut message = Outgoing { only_for, ..successor(from, seen, to) };
-                        message.content.died = None;
-                        going.push((seen, to, message));
+                        going.push((seen, to, Outgoing { only_for, ..successor(from, seen, to) }));
                     }
                     found += 1;
                 }
             }
         }
-        self.requeue_all(from, going, &mut done.moved).await.map(|()| found.saturating_sub(max))
+        self.requeue_all(from, going, held_groups, done).await.map(|()| found.saturating_sub(max))
     }
 
     /// The queue or subscription in which a message of the dead-letter queue `from` died; `None`: it is gone,

@@ -5,12 +5,12 @@ use crate::access::rights::queue_name;
 use crate::{Address, BrokerResult, Caller, Fault, Refusal};
 use tertulia_base::ids::Generation;
 use tertulia_base::limits;
-use tertulia_protocol::crdt::dot::{Dot, SendKey};
+use tertulia_protocol::crdt::dot::{DedupKey, SendKey};
 use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
 use tertulia_protocol::record::{Ending, Queue, Record, Right};
 use tertulia_protocol::settings::TopicConfig;
-use tertulia_replication::operations::send::{Outgoing, Sender, Stored};
+use tertulia_replication::operations::send::{Dedup, Outgoing, Sender, Stored};
 
 const UNKNOWN: &str =
     "no majority confirmed in time: the message may or may not be delivered, once";
@@ -201,8 +201,9 @@ impl Messaging {
             (None, None) => None,
         };
         Outgoing {
-            named: send_key
-                .map(|key| Dot::keyed(intake.generation, by.user, key).after_purges(intake.purges)),
+            dedup: send_key.map(|key| {
+                Dedup::Key(DedupKey::new(intake.generation, intake.purges, by.user, key))
+            }),
             only_for: None,
             delay_ms,
             ttl_ms,

@@ -128,9 +128,7 @@ pub(super) struct RescheduleFlags {
 impl RescheduleFlags {
     pub(super) fn order(self) -> CliRequest {
         let path = format!("/v1/queues/{}/messages/{}", self.queue, self.id);
-        let show = |_, moved: &Value| {
-            format!("it is due at {}, as {}\n", plain(&moved["ready_at"]), plain(&moved["id"]))
-        };
+        let show = |_, moved: &Value| format!("it is due at {}\n", plain(&moved["ready_at"]));
         CliRequest::new(Method::PATCH, path, show).with(json!({ "delay_seconds": self.delay }))
     }
 }

@@ -318,7 +318,7 @@ mod tests {
         let minted = Dot::Minted { node: NodeId(n % 3), boot: Boot(n % 2), seq: n / 6 + 1 };
         match n % 5 {
             0 => Dot::Keyed(KeyedId([u8::try_from(n).unwrap(); 16])),
-            1 => minted.copied_by(LinkId([1; 16]), 1, &[0; 32]),
+            1 => minted.copied_by(LinkId([1; 16]), 1),
             _ => minted,
         }
     }

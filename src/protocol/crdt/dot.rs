@@ -7,11 +7,12 @@ use sha2::{Digest as _, Sha256};
 use std::fmt;
 use tertulia_base::encode::encode;
 use tertulia_base::ids::{Boot, Generation, LinkId, NodeId, UserId};
+use tertulia_base::rules::{Rule, rule_on};
 
 /// Bytes of a dot, at most: a derived one has a link's 16 and four numbers.
 const DOT_BYTES: usize = 48;
 
-/// 128 bits of a hash over what identifies a keyed message [F1].
+/// The name of a keyed message: 128 bits of a hash over what identifies one send [R31].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyedId(pub [u8; 16]);
 
@@ -22,8 +23,83 @@ pub enum SendKey<'a> {
     Item(&'a str, u32),
     /// The message's own `dedup_id`.
     Dedup(&'a str),
-    /// The message that it replaces, where an operator has moved that one.
-    Successor(&'a str),
+}
+
+/// A hash of a sender's deduplication key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct DedupKey(pub [u8; 16]);
+
+impl DedupKey {
+    /// A sender's key in one generation of a queue or topic. Each of its `purges` frees all keys [R34].
+    #[must_use]
+    pub fn new(stream: Generation, purges: u64, sender: UserId, key: SendKey<'_>) -> Self {
+        let hash = Sha256::new().chain_update(b"tertulia/1 key").chain_update(stream.0);
+        let hash = hash.chain_update(purges.to_be_bytes()).chain_update(sender.0);
+        Self(first_half(match key {
+            SendKey::Item(key, index) => {
+                hash.chain_update([0]).chain_update(index.to_be_bytes()).chain_update(key)
+            }
+            SendKey::Dedup(id) => hash.chain_update([1]).chain_update(id),
+        }))
+    }
+}
+
+/// The time for which a send occupies its key. The coordinator fixes it, so it is the same on every replica and
+/// does not follow later changes of `dedup_seconds` [R31].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DedupWindow {
+    /// The key.
+    pub key: DedupKey,
+    /// The start, in ms on the cluster clock.
+    pub from_ms: u64,
+    /// The end, exclusive, in ms on the cluster clock.
+    pub until_ms: u64,
+}
+
+impl DedupWindow {
+    /// A window that lasts `duration_ms`, and 1 ms at least.
+    #[must_use]
+    pub fn new(key: DedupKey, from_ms: u64, duration_ms: u64) -> Self {
+        Self { key, from_ms, until_ms: from_ms.saturating_add(duration_ms.max(1)) }
+    }
+
+    fn duration_ms(&self) -> u64 {
+        self.until_ms.saturating_sub(self.from_ms).max(1)
+    }
+
+    /// Whether two sends compete for one key.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.key == other.key && self.from_ms < other.until_ms && other.from_ms < self.until_ms
+    }
+
+    /// Whether no send at this cluster time competes for the key: the window has ended, or the clock was set back
+    /// to long before it.
+    #[must_use]
+    pub fn is_over(&self, wall_ms: u64) -> bool {
+        wall_ms >= self.until_ms || wall_ms.saturating_add(self.duration_ms()) <= self.from_ms
+    }
+
+    /// The name of the message that is sent with this window and content.
+    ///
+    /// Time is divided into periods as long as the window, and the name includes the period. Two attempts with one
+    /// name therefore have one content and overlapping windows: they are the same send. A retry whose coordinator
+    /// missed the first attempt gets the same name too, unless a period ended in between.
+    #[must_use]
+    pub fn name(&self, content_mac: &[u8; 32]) -> KeyedId {
+        let mut hash = Sha256::new().chain_update(b"tertulia/1 keyed").chain_update(self.key.0);
+        if rule_on(Rule::NamesIdentifyOneSend) {
+            hash.update(self.duration_ms().to_be_bytes());
+            hash.update((self.from_ms / self.duration_ms()).to_be_bytes());
+        }
+        if rule_on(Rule::VotesNameTheContent) {
+            hash.update(content_mac);
+        }
+        let mut name = first_half(hash);
+        // Repair compares buckets by the first byte, and must see all messages under one key together.
+        name[0] = self.key.0[0];
+        KeyedId(name)
+    }
 }
 
 /// The name of a message within its stream. Only appended to: it is persisted and sent.
@@ -38,7 +114,7 @@ pub enum Dot {
         /// Dense from 1 within node, boot and stream.
         seq: u64,
     },
-    /// A hash of the message's key: the same dot on whichever replica stores it [F1].
+    /// A hash that is the same on whichever replica stores the message: see [`DedupWindow::name`].
     Keyed(KeyedId),
     /// The copy that a link made of a minted message: the same dot on whichever node makes the copy.
     Derived {
@@ -67,42 +143,22 @@ pub struct Origin {
 }
 
 impl Dot {
-    /// The dot of a message that a sender sent under a key, in one generation of a queue or topic.
+    /// The dot of this message's copy: a pure function, so that copying twice stores one copy [F17].
     #[must_use]
-    pub fn keyed(stream: Generation, sender: UserId, key: SendKey<'_>) -> Self {
-        let hash = Sha256::new().chain_update(b"tertulia/1 keyed").chain_update(stream.0);
-        let hash = hash.chain_update(sender.0);
-        let hash = match key {
-            SendKey::Item(key, index) => {
-                hash.chain_update([0]).chain_update(index.to_be_bytes()).chain_update(key)
-            }
-            SendKey::Dedup(id) => hash.chain_update([1]).chain_update(id),
-            SendKey::Successor(old) => hash.chain_update([2]).chain_update(old),
-        };
-        Self::Keyed(first_half(hash))
-    }
-
-    /// The dot that a keyed message has after so many purges of its queue: each purge frees all keys [R34].
-    #[must_use]
-    pub fn after_purges(self, purges: u64) -> Self {
-        let Some(key) = self.key().filter(|_| purges > 0) else { return self };
-        let hash = Sha256::new().chain_update(b"tertulia/1 purged").chain_update(key.0);
-        Self::Keyed(first_half(hash.chain_update(purges.to_be_bytes())))
-    }
-
-    /// The dot of this message's copy: a pure function, so that copying twice stores one copy [F17]. For a
-    /// keyed message it also depends on the content, because a key may be used again after its window.
-    #[must_use]
-    pub fn copied_by(self, link: LinkId, hop: u8, content_mac: &[u8; 32]) -> Self {
-        let hash = || {
-            let hash = Sha256::new().chain_update(b"tertulia/1 copied").chain_update(link.0);
-            hash.chain_update([hop]).chain_update(self.to_bytes())
-        };
-        match self {
-            Self::Minted { node, boot, seq } => Self::Derived { link, hop, node, boot, seq },
-            Self::Derived { .. } => Self::Keyed(first_half(hash())),
-            Self::Keyed(_) => Self::Keyed(first_half(hash().chain_update(content_mac))),
+    pub fn copied_by(self, link: LinkId, hop: u8) -> Self {
+        if let Self::Minted { node, boot, seq } = self {
+            return Self::Derived { link, hop, node, boot, seq };
         }
+        let hash = Sha256::new().chain_update(b"tertulia/1 copied").chain_update(link.0);
+        Self::Keyed(KeyedId(first_half(hash.chain_update([hop]).chain_update(self.to_bytes()))))
+    }
+
+    /// The name of this message's copy after a move out of `source`, into a queue that was purged `purges` times.
+    /// A repeated move stores one copy, unless a purge has removed the first [R34].
+    #[must_use]
+    pub fn moved_from(self, source: Generation, purges: u64) -> KeyedId {
+        let hash = Sha256::new().chain_update(b"tertulia/1 moved").chain_update(source.0);
+        KeyedId(first_half(hash.chain_update(purges.to_be_bytes()).chain_update(self.to_bytes())))
     }
 
     /// The hash in a keyed dot; `None` for a numbered one.
@@ -142,9 +198,8 @@ impl Dot {
     }
 }
 
-fn first_half(hash: Sha256) -> KeyedId {
-    let digest = hash.finalize();
-    KeyedId(digest[..16].try_into().expect("16 of 32 bytes"))
+fn first_half(hash: Sha256) -> [u8; 16] {
+    hash.finalize()[..16].try_into().expect("16 of 32 bytes")
 }
 
 impl fmt::Display for Dot {
@@ -157,8 +212,6 @@ impl fmt::Display for Dot {
 mod tests {
     use super::*;
 
-    const ONE: [u8; 32] = [1; 32];
-
     #[test]
     fn a_dot_survives_its_text_and_its_bytes_never_change() {
         let dot = Dot::Minted { node: NodeId(258), boot: Boot(3), seq: 300 };
@@ -166,7 +219,7 @@ mod tests {
         assert_eq!(dot.to_bytes(), [0, 130, 2, 3, 172, 2]);
         let keyed = Dot::Keyed(KeyedId([7; 16]));
         assert_eq!(keyed.to_bytes(), [&[1], &[7; 16][..]].concat());
-        let copy = dot.copied_by(LinkId([9; 16]), 2, &ONE);
+        let copy = dot.copied_by(LinkId([9; 16]), 2);
         assert_eq!(copy.to_bytes(), [&[2], &[9; 16][..], &[2, 130, 2, 3, 172, 2]].concat());
         assert_eq!(Dot::parse("AA"), None);
         assert_eq!(Dot::parse("not a dot"), None);
@@ -174,30 +227,37 @@ mod tests {
 
     #[test]
     fn f1_keys_of_a_request_and_of_a_message_never_meet() {
-        let of = |key| Dot::keyed(Generation([1; 16]), UserId([2; 16]), key);
+        let of = |key| DedupKey::new(Generation([1; 16]), 0, UserId([2; 16]), key);
         assert_eq!(of(SendKey::Item("a", 0)), of(SendKey::Item("a", 0)));
         assert_ne!(of(SendKey::Item("a", 0)), of(SendKey::Item("a", 1)));
         assert_ne!(of(SendKey::Dedup("a")), of(SendKey::Item("a", 0)));
-        let other = Dot::keyed(Generation([1; 16]), UserId([3; 16]), SendKey::Dedup("a"));
+        let other = DedupKey::new(Generation([1; 16]), 0, UserId([3; 16]), SendKey::Dedup("a"));
         assert_ne!(of(SendKey::Dedup("a")), other, "a key belongs to its sender");
     }
 
     #[test]
     fn f17_a_copy_is_named_by_its_source_its_link_and_its_hop() {
         let source = Dot::Minted { node: NodeId(1), boot: Boot(2), seq: 3 };
-        let (link, other) = (LinkId([1; 16]), [2; 32]);
-        let copy = source.copied_by(link, 1, &ONE);
-        assert_eq!(copy, source.copied_by(link, 1, &other));
-        assert_ne!(copy, source.copied_by(link, 2, &ONE), "redriven, it is another");
-        assert_ne!(copy, source.copied_by(LinkId([2; 16]), 1, &ONE));
-        let again = copy.copied_by(link, 2, &ONE);
+        let link = LinkId([1; 16]);
+        let copy = source.copied_by(link, 1);
+        assert_ne!(copy, source.copied_by(link, 2), "redriven, it is another");
+        assert_ne!(copy, source.copied_by(LinkId([2; 16]), 1));
+        let again = copy.copied_by(link, 2);
         assert!(matches!(again, Dot::Keyed(_)));
-        assert_eq!(again, copy.copied_by(link, 2, &other));
-        assert_eq!(again.copied_by(link, 3, &ONE), again.copied_by(link, 3, &ONE));
-        assert_ne!(
-            again.copied_by(link, 3, &ONE),
-            again.copied_by(link, 3, &other),
-            "another content"
-        );
+        assert_eq!(again, copy.copied_by(link, 2));
+        assert_ne!(again.copied_by(link, 3), again.copied_by(link, 4));
+    }
+
+    #[test]
+    fn r31_sends_whose_windows_do_not_overlap_never_share_a_name() {
+        let windows = (0..30).flat_map(|from_ms| {
+            (0..8).map(move |duration_ms| DedupWindow::new(DedupKey([1; 16]), from_ms, duration_ms))
+        });
+        let named: Vec<_> = windows.map(|window| (window, window.name(&[0; 32]))).collect();
+        for (window, name) in &named {
+            assert!(named.iter().all(|(other, its)| its != name || other.overlaps(window)));
+            let rival = window.name(&[1; 32]);
+            assert!(*name != rival && name.0[0] == rival.0[0], "rivals differ, and share a bucket");
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! The envelope: a clear header, bound to a sealed content.
 
+use crate::crdt::dot::DedupWindow;
 use crate::crdt::dot::Dot;
+use crate::time::Moment;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -11,10 +13,10 @@ use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::ATTRIBUTE_KEY_CHARS_MAX;
 
 /// The version of the envelope's format, which is bound to the seal.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 /// Bytes of an envelope's fixed fields, at most.
-const HEADER_BYTES: usize = 256;
+const HEADER_BYTES: usize = 304;
 
 /// Bytes that name an original, at most.
 const ORIGINAL_BYTES: usize = 96;
@@ -180,13 +182,17 @@ pub struct Header {
     pub sender_name: String,
     /// Its place in the dispatch order.
     pub hlc: Hlc,
-    /// Wall time at the coordinator, in ms, for people.
+    /// When it was sent, in ms on the cluster clock.
     pub sent_ms: u64,
+    /// For a link's copy: how long after the send it entered this stream, in ms.
+    pub waited_ms: u64,
+    /// For a message that was sent under a deduplication key: how long it occupies that key.
+    pub dedup: Option<DedupWindow>,
     /// Identifies the content: a keyed hash of content and sender, never of the ciphertext [F2].
     pub content_mac: [u8; 32],
-    /// The message is due this long after a replica stored it, in ms. Only durations travel [R22].
+    /// The message is due this long after [`Self::entered_ms`], in ms.
     pub delay_ms: u64,
-    /// The message is dropped this long after a replica stored it, in ms; 0: only retention counts.
+    /// The message is dropped this long after [`Self::entered_ms`], in ms; 0: only retention counts.
     pub ttl_ms: u64,
     /// The keyed hash of its group's name.
     pub group: Option<GroupHash>,
@@ -209,6 +215,8 @@ impl Header {
             sender_name: String::new(),
             hlc,
             sent_ms: hlc.wall_ms,
+            waited_ms: 0,
+            dedup: None,
             content_mac,
             delay_ms: 0,
             ttl_ms: 0,
@@ -223,9 +231,8 @@ impl Header {
 /// A message as a replica keeps it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// The replica's service clock when it stored the message, in ms: delay, time to live and
-    /// retention count from here [F11].
-    pub received_ms: u64,
+    /// When the message entered the stream, in ms on this replica's service clock: see [`Moment::service_ms`].
+    pub received_ms: i64,
     /// The message.
     pub envelope: Arc<Envelope>,
 }
@@ -240,18 +247,20 @@ impl Kept {
     /// Reads what `to_bytes` wrote.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (received_ms, envelope): (u64, Envelope) = postcard::from_bytes(bytes).ok()?;
+        let (received_ms, envelope): (i64, Envelope) = postcard::from_bytes(bytes).ok()?;
         Some(Self { received_ms, envelope: Arc::new(envelope) })
     }
 
-    /// When the message is dropped, on the replica's service clock, in ms. Retention counts from when it is
-    /// due, so that a delayed message is not dropped before.
+    /// When the message entered the stream.
     #[must_use]
-    pub fn ends_ms(&self, retention_ms: u64) -> u64 {
-        let Header { ttl_ms, delay_ms, .. } = self.envelope.header;
-        let retention_ms = retention_ms.saturating_add(delay_ms);
-        let life_ms = if ttl_ms == 0 { retention_ms } else { ttl_ms.min(retention_ms) };
-        self.received_ms.saturating_add(life_ms)
+    pub fn entered(&self) -> Moment {
+        Moment { wall_ms: self.envelope.header.entered_ms(), service_ms: self.received_ms }
+    }
+
+    /// How long ago that was at this reading of the service clock, in ms.
+    #[must_use]
+    pub fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_add_signed(self.received_ms.saturating_neg())
     }
 }
 
@@ -269,7 +278,7 @@ pub struct Envelope {
     pub original: Option<Arc<Original>>,
 }
 
-/// The message of which a link made a copy [F17].
+/// The message of which a link or a move made a copy [F17].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Original {
     /// The stream that it is in.
@@ -278,9 +287,17 @@ pub struct Original {
     pub reader: SubscriptionId,
     /// Its name there.
     pub dot: Dot,
+    /// Whether the copy is a dead letter.
+    pub is_dead_letter: bool,
 }
 
 impl Header {
+    /// When the message entered this stream, in ms on the cluster clock.
+    #[must_use]
+    pub fn entered_ms(&self) -> u64 {
+        self.sent_ms.saturating_add(self.waited_ms)
+    }
+
     /// Bytes that it takes when stored and sent, or somewhat more.
     fn weight(&self) -> usize {
         HEADER_BYTES + self.sender_name.len() + size_of_val(&self.matched[..])
@@ -334,6 +351,8 @@ mod tests {
             hlc,
             sent_ms: 4,
             content_mac: [8; 32],
+            waited_ms: 0,
+            dedup: None,
             delay_ms: 5,
             ttl_ms: 6,
             group: Some(GroupHash([1; 16])),
@@ -350,7 +369,7 @@ mod tests {
         let mut expected = vec![0, 1, 2, 3];
         expected.extend([7; 16]);
         expected.extend(b"\x05alice");
-        expected.extend([4, 5, 1, 4]);
+        expected.extend([4, 5, 1, 4, 0, 0]);
         expected.extend([8; 32]);
         expected.extend([5, 6, 1]);
         expected.extend([1; 16]);
@@ -362,7 +381,7 @@ mod tests {
         assert_eq!(bytes, expected);
         assert_eq!(Envelope::from_bytes(&bytes), Some(envelope()));
         let kept = Kept { received_ms: 7, envelope: Arc::new(envelope()) };
-        assert_eq!(kept.to_bytes(), [&[7], &bytes[..]].concat());
+        assert_eq!(kept.to_bytes(), [&[14], &bytes[..]].concat());
         assert_eq!(Kept::from_bytes(&kept.to_bytes()), Some(kept));
     }
 
@@ -370,7 +389,7 @@ mod tests {
     fn the_bound_bytes_name_the_generation() {
         let header = envelope().header;
         let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
-        let original = Original { stream, reader, dot: header.dot };
+        let original = Original { stream, reader, dot: header.dot, is_dead_letter: false };
         let one = header.associated(Generation([1; 16]), None);
         assert_ne!(one, header.associated(Generation([2; 16]), None));
         assert_ne!(one, header.associated(Generation([1; 16]), Some(&original)));

@@ -1,17 +1,13 @@
-//! What replicas exchange about keyed messages, and when a key is forgotten: when its deduplication window
-//! is over and no replica has its message open [F1].
+//! What replicas exchange about keyed messages, and when one is forgotten: when its deduplication window
+//! is over and no replica has it open [F1]. Its key is free as soon as the window is over.
 
 use super::known_keys::Identity;
-use super::link_copies::COPY_MS;
 use super::{Place, SetMark, Stream};
 use crate::crdt::context::DotSet;
-use crate::crdt::dot::{Dot, KeyedId};
-use crate::message::envelope::Original;
+use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::op::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -20,85 +16,41 @@ use tertulia_base::rules::{Rule, rule_on};
 pub struct KeyedFact {
     /// Its name.
     pub id: KeyedId,
-    /// The keyed hash of its content [F2].
-    pub content_mac: [u8; 32],
-    /// Its stamp.
-    pub hlc: Hlc,
-    /// The original, if this is a copy made by a link.
-    pub original: Option<Arc<Original>>,
+    /// Its content, stamp and window.
+    pub identity: Identity,
     /// The readers that are not done with it; empty: it is settled.
     pub open: Vec<SubscriptionId>,
-    /// How long ago it was stored, in ms.
-    pub age_ms: u64,
-    /// How many subscriptions got it.
-    pub matched: usize,
+    /// Whether the replica has leased it to a consumer, or a reader is done with it.
+    pub is_delivered: bool,
 }
 
 impl Stream {
-    /// Sets the deduplication window, in ms, from the current settings.
-    pub fn remember_for(&mut self, dedup_ms: u64) {
-        self.dedup_ms = dedup_ms;
+    /// The message of which a send with this window and content is a retry, if this replica has it.
+    #[must_use]
+    pub fn retry_of(
+        &self,
+        window: DedupWindow,
+        content_mac: &[u8; 32],
+    ) -> Option<(KeyedId, &Identity)> {
+        self.identities.overlapping(window).find(|(_, it)| it.content_mac == *content_mac)
     }
 
-    fn is_window_over(&self, age_ms: u64, is_copy: bool) -> bool {
-        age_ms >= if is_copy { COPY_MS } else { self.dedup_ms }
+    /// Whether a deduplication key is occupied during a window.
+    #[must_use]
+    pub fn is_key_taken(&self, window: DedupWindow) -> bool {
+        self.identities.overlapping(window).next().is_some()
     }
 
     /// Whether no reader has a keyed message open, and its window is over. A purged message may still be
     /// stored here until it is swept.
     pub(super) fn is_ended(&self, id: KeyedId, identity: &Identity, now_ms: u64) -> bool {
-        self.is_window_over(identity.age_ms(now_ms), identity.original.is_some())
-            && !self.is_waiting(id)
+        identity.window.is_over(self.offset.wall_ms(now_ms)) && !self.is_waiting(id)
     }
 
     /// Whether any reader has a keyed message open.
     pub(super) fn is_waiting(&self, id: KeyedId) -> bool {
         let dot = Dot::Keyed(id);
         self.sizes.contains(dot) && self.readers.values().any(|reader| reader.open.contains(dot))
-    }
-
-    /// Whether a send under a known key is a new message [F1]: by this replica's clock, and also by the
-    /// stamps, as other replicas would otherwise take it for a retry.
-    pub(super) fn is_sent_anew(&self, id: KeyedId, hlc: Hlc, now_ms: u64) -> bool {
-        let own = self.identities.get(id);
-        self.is_retiring(id, now_ms) && own.is_some_and(|own| self.is_later(hlc, own.hlc))
-    }
-
-    /// Whether a key is past its window and settled here, and only remembered because another replica may
-    /// still have its message open. Never true for copies made by links.
-    pub(super) fn is_retiring(&self, id: KeyedId, now_ms: u64) -> bool {
-        let ended = |it: &Identity| it.original.is_none() && self.is_ended(id, it, now_ms);
-        self.identities.get(id).is_some_and(ended)
-    }
-
-    /// Whether a stamp is so much later than another one under the same key that it belongs to a new
-    /// message, sent after the first one's window. The stamps of one message and its retries are closer.
-    pub(super) fn is_later(&self, hlc: Hlc, than: Hlc) -> bool {
-        hlc.wall_ms.saturating_sub(than.wall_ms) >= self.dedup_ms.max(1)
-    }
-
-    /// Whether a send came after the window of the known message under its key. If that message is open
-    /// here only because this replica missed its acknowledgement, the send is a new message.
-    pub(super) fn is_before(&self, known: &Identity, hlc: Hlc, now_ms: u64) -> bool {
-        known.original.is_none()
-            && self.is_window_over(known.age_ms(now_ms), false)
-            && self.is_later(hlc, known.hlc)
-    }
-
-    /// Whether the message that is remembered here under this key is a later one, sent after the window of
-    /// the message at the given place.
-    pub(super) fn has_successor(&self, (hlc, dot): Place) -> bool {
-        let own = dot.key().and_then(|id| self.identities.get(id));
-        own.is_some_and(|own| own.original.is_none() && self.is_later(own.hlc, hlc))
-    }
-
-    /// Whether another replica reports an earlier message under a key than the one here. Stamps alone do
-    /// not show it, as the wall clocks of nodes may differ: the window must also be over at the reporting
-    /// replica, which only then takes a send for a new message [F1, F11].
-    pub(super) fn is_earlier(&self, fact: &KeyedFact, own: &Identity) -> bool {
-        own.original.is_none()
-            && self.is_window_over(fact.age_ms, false)
-            && self.is_later(own.hlc, fact.hlc)
     }
 
     /// One digest per bucket that is not empty. Leaves out settled messages whose window is over, as each
@@ -126,17 +78,10 @@ impl Stream {
             }
         };
         mix(&id.0);
-        mix(&identity.content_mac);
+        mix(&identity.window.until_ms.to_le_bytes());
         let readers = self.readers.iter();
         readers.filter(|(_, it)| it.open.contains(Dot::Keyed(id))).for_each(|(id, _)| mix(&id.0));
         digest
-    }
-
-    /// The keyed hash of the content that a keyed message has here.
-    #[must_use]
-    pub fn content_mac(&self, dot: Dot) -> Option<[u8; 32]> {
-        let Dot::Keyed(id) = dot else { return None };
-        self.identities.get(id).map(|identity| identity.content_mac)
     }
 
     /// How many subscriptions got the message that is remembered under a key.
@@ -148,30 +93,25 @@ impl Stream {
     /// Up to `max` keyed messages of a bucket after the given one, rising. While messages are in doubt,
     /// settled ones are left out: a message that was lost with a damaged row looks settled, too [R13].
     #[must_use]
-    pub fn keyed_facts(
-        &self,
-        bucket: u8,
-        after: Option<KeyedId>,
-        max: usize,
-        now_ms: u64,
-    ) -> Vec<KeyedFact> {
+    pub fn keyed_facts(&self, bucket: u8, after: Option<KeyedId>, max: usize) -> Vec<KeyedFact> {
         let fact = |(id, identity): (KeyedId, &Identity)| KeyedFact {
             id,
-            content_mac: identity.content_mac,
-            hlc: identity.hlc,
-            original: identity.original.clone(),
+            identity: identity.clone(),
             open: self.open_for_whom(Dot::Keyed(id)),
-            age_ms: identity.age_ms(now_ms),
-            matched: identity.matched,
+            is_delivered: self.is_delivered(id),
         };
         let is_told = |fact: &KeyedFact| !self.is_suspect || !fact.open.is_empty();
         self.identities.bucket(bucket, after).map(fact).filter(is_told).take(max).collect()
     }
 
-    /// Those of another replica's keyed messages whose payload this replica lacks.
+    /// Those of another replica's keyed messages that this replica lacks and may store.
     #[must_use]
     pub fn lacks_keyed(&self, facts: &[KeyedFact]) -> Vec<KeyedId> {
-        let lacks = |fact: &&KeyedFact| !fact.open.is_empty() && self.may_take(fact.id, fact.hlc);
+        let lacks = |fact: &&KeyedFact| {
+            !fact.open.is_empty()
+                && !self.identities.contains(fact.id)
+                && self.may_admit(fact.id, fact.identity.window)
+        };
         facts.iter().filter(lacks).map(|fact| fact.id).collect()
     }
 
@@ -182,10 +122,10 @@ impl Stream {
         ids.iter().filter_map(place).collect()
     }
 
-    /// Whether a keyed message is new here: its key is unknown, or the known message under it is over.
-    pub(super) fn may_take(&self, id: KeyedId, hlc: Hlc) -> bool {
-        let Some(own) = self.identities.get(id) else { return true };
-        own.original.is_none() && self.is_later(hlc, own.hlc) && !self.is_waiting(id)
+    /// The windows of those of some keyed messages that are known here, in the order given.
+    #[must_use]
+    pub fn windows(&self, ids: &[KeyedId]) -> Vec<(KeyedId, DedupWindow)> {
+        ids.iter().filter_map(|id| Some((*id, self.identities.get(*id)?.window))).collect()
     }
 
     /// Takes over which keyed messages another replica has settled, by reader. Does nothing if its set of
@@ -195,34 +135,40 @@ impl Stream {
         if set != self.set.mark() {
             return changes;
         }
-        let ids = self.begun();
-        for fact in facts {
-            let dot = Dot::Keyed(fact.id);
-            match self.identities.get(fact.id) {
-                // Its window is over: this replica may have forgotten it already.
-                None if fact.open.is_empty()
-                    && self.is_window_over(fact.age_ms, fact.original.is_some()) => {}
-                None if fact.open.is_empty() => {
-                    let (content_mac, hlc) = (fact.content_mac, fact.hlc);
-                    let received_ms = now_ms.saturating_sub(fact.age_ms);
-                    let original = fact.original.clone();
-                    let identity =
-                        Identity { content_mac, hlc, received_ms, original, matched: fact.matched };
-                    self.identities.insert(fact.id, identity.clone());
-                    changes.push(Change::PutIdentity(fact.id, identity));
+        let readers = self.begun();
+        for KeyedFact { id, identity: theirs, open, .. } in facts {
+            let Some(own) = self.identities.get(*id) else {
+                // An open one comes with its payload. One whose window is over may be forgotten here already.
+                let is_over = theirs.window.is_over(self.offset.wall_ms(now_ms));
+                if open.is_empty()
+                    && !is_over
+                    && self.admit(*id, theirs.window, now_ms, &mut changes)
+                {
+                    self.put_identity(*id, theirs.clone(), &mut changes);
                 }
-                Some(own) if self.is_earlier(fact, own) => {}
-                Some(own) if own.content_mac == fact.content_mac => {
-                    for id in ids.iter().filter(|id| !fact.open.contains(id)) {
-                        let one = DotSet::from_iter([dot]);
-                        self.settle_dots(*id, &one, now_ms, &mut changes);
-                    }
-                }
-                // Unknown and open: it comes with its payload. Another content: see `contents`.
-                _ => {}
+                continue;
+            };
+            // Two coordinators have stamped the send. The window counts from its first attempt.
+            if theirs.window.until_ms < own.window.until_ms {
+                let identity = Identity { window: theirs.window, ..own.clone() };
+                self.put_identity(*id, identity, &mut changes);
+            }
+            for reader in readers.iter().filter(|reader| !open.contains(reader)) {
+                let one = DotSet::from_iter([Dot::Keyed(*id)]);
+                self.settle_dots(*reader, &one, now_ms, &mut changes);
             }
         }
         changes
+    }
+
+    pub(super) fn put_identity(
+        &mut self,
+        id: KeyedId,
+        identity: Identity,
+        changes: &mut Vec<Change>,
+    ) {
+        self.identities.insert(id, identity.clone());
+        changes.push(Change::PutIdentity(id, identity));
     }
 
     /// How many keyed messages are remembered.
@@ -231,38 +177,35 @@ impl Stream {
         self.identities.len()
     }
 
-    /// Keyed messages that could be forgotten, if no other replica has them open [F1].
+    /// Keyed messages that could be forgotten, if no other replica has them open [F1]. Their windows ended at least
+    /// `grace_ms` ago.
     #[must_use]
-    pub fn retirable(&self, now_ms: u64, max: usize) -> Vec<KeyedId> {
-        let is_settled = |id| !self.sizes.contains(Dot::Keyed(id));
-        self.identities.retirable(now_ms, self.dedup_ms, max, is_settled)
+    pub fn retirable(&self, now_ms: u64, grace_ms: u64, max: usize) -> Vec<KeyedId> {
+        let over = self.identities.over_at(self.offset.wall_ms(now_ms), grace_ms);
+        over.filter(|id| !self.sizes.contains(Dot::Keyed(*id))).take(max).collect()
     }
 
-    /// Whether each of some keyed messages is settled here, asked before their keys are forgotten. Unknown
-    /// ones may be on their way: repair does not store them for a while, nor earlier messages under their
-    /// keys.
-    pub fn are_over(&mut self, places: &[Place], now_ms: u64) -> Vec<bool> {
-        let mut ids = Vec::with_capacity(places.len());
-        for (hlc, dot) in places {
-            let Dot::Keyed(id) = dot else { return Vec::new() };
-            if !self.identities.contains(*id) {
-                self.denied.insert(*id, *hlc, now_ms);
-            }
-            ids.push(*id);
-        }
-        self.are_settled(&ids)
-    }
-
-    /// Whether neither repair nor a lease request may bring a keyed message for now.
-    pub(super) fn is_denied(&self, id: KeyedId, hlc: Hlc, now_ms: u64) -> bool {
-        self.denied.get(id, now_ms).is_some_and(|denied| !self.is_later(hlc, denied))
+    /// Whether another replica may forget each of some keyed messages. Unknown ones may be on their way: repair
+    /// does not store them for a while.
+    pub fn are_over(&mut self, messages: &[(KeyedId, DedupWindow)], now_ms: u64) -> Vec<bool> {
+        let wall_ms = self.offset.wall_ms(now_ms);
+        let is_over = |(id, window): &(KeyedId, DedupWindow)| {
+            let is_needed = if self.identities.contains(*id) {
+                self.sizes.contains(Dot::Keyed(*id))
+            } else {
+                self.denied.insert(*id, now_ms);
+                // A send that lost its key to this message is dropped only while the winner is remembered.
+                self.identities.overlapping(*window).any(|(rival, _)| self.is_waiting(rival))
+            };
+            window.is_over(wall_ms) && !(is_needed && rule_on(Rule::KeysWaitForAllReplicas))
+        };
+        messages.iter().map(is_over).collect()
     }
 
     /// Whether each of some keyed messages is settled here, and its payload removed.
     #[must_use]
     pub fn are_settled(&self, ids: &[KeyedId]) -> Vec<bool> {
-        let is_settled = |id: &KeyedId| !self.sizes.contains(Dot::Keyed(*id));
-        ids.iter().map(|id| !rule_on(Rule::KeysWaitForAllReplicas) || is_settled(id)).collect()
+        ids.iter().map(|id| !self.sizes.contains(Dot::Keyed(*id))).collect()
     }
 
     /// Forgets keyed messages that no replica has open and whose window is over.

@@ -2,6 +2,7 @@
 //! copy grants, as a majority has them; but a replica that replaces another one must refuse every request
 //! that the old one would have refused [R49].
 
+use super::deadlines::dated_like;
 use super::reader::Reader;
 use super::{Place, Stream, SubscriptionSet, Summary};
 use crate::crdt::dot::Dot;
@@ -17,8 +18,9 @@ use tertulia_base::ids::SubscriptionId;
 pub struct Idle {
     /// What was seen.
     pub summary: Summary,
-    /// The highest counter that was granted or refused, for each reader that has one.
-    pub tops: BTreeMap<SubscriptionId, u64>,
+    /// For each reader that has one: the highest counter that was granted or refused, and the highest under which a
+    /// message was moved away [R58].
+    pub tops: BTreeMap<SubscriptionId, (u64, u64)>,
 }
 
 impl Idle {
@@ -36,6 +38,8 @@ impl Idle {
 pub struct Leases {
     /// The highest counter that it ever granted or refused.
     pub top: u64,
+    /// The highest counter under which a message was moved away [R58].
+    pub moved: u64,
     /// Its service clock when it answered, in ms: only the differences to it count [R22].
     pub now_ms: u64,
     /// Its attempts, in the order of dots; fewer than asked for: there are no more.
@@ -53,8 +57,10 @@ impl Stream {
     /// All there is to take over of the stream, if nothing is open in it.
     #[must_use]
     pub fn idle(&self, now_ms: u64) -> Option<Idle> {
-        let top = |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.top.max(reader.floor));
-        let tops = self.readers.iter().map(top).filter(|(_, top)| *top > 0);
+        let top = |(id, reader): (&SubscriptionId, &Reader)| {
+            (*id, (reader.top.max(reader.floor), reader.moved.highest()))
+        };
+        let tops = self.readers.iter().map(top).filter(|(_, (top, _))| *top > 0);
         self.is_idle().then(|| Idle { summary: self.summary(now_ms), tops: tops.collect() })
     }
 
@@ -65,9 +71,10 @@ impl Stream {
             return None;
         }
         let mut changes = self.merge_settled(&theirs.summary, now_ms);
-        for (id, top) in &theirs.tops {
+        for (id, (top, moved)) in &theirs.tops {
             if let Some(reader) = self.readers.get_mut(id) {
                 reader.refuse_up_to(*top, &mut changes);
+                reader.forget_moves_up_to(*moved, &mut changes);
             }
         }
         Some(changes)
@@ -86,8 +93,13 @@ impl Stream {
         let Some(reader) = self.readers.get(&id) else { return Leases::default() };
         let from = after.map_or(Unbounded, Excluded);
         let attempts = reader.attempts.range((from, Unbounded)).take(max);
-        let attempts = attempts.map(|(_, live)| live.attempt).collect();
-        Leases { top: reader.top.max(reader.floor), now_ms, attempts }
+        let attempts = attempts.map(|(_, live)| reader.exported(live.attempt)).collect();
+        Leases {
+            top: reader.top.max(reader.floor),
+            moved: reader.moved.highest(),
+            now_ms,
+            attempts,
+        }
     }
 
     /// Takes over the leases that another replica remembers. If two leases of a message run, the one that
@@ -102,6 +114,7 @@ impl Stream {
         let mut changes = Vec::new();
         let Some(reader) = self.readers.get_mut(&id) else { return changes };
         reader.refuse_up_to(theirs.top, &mut changes);
+        reader.forget_moves_up_to(theirs.moved, &mut changes);
         for told in &theirs.attempts {
             let told = Attempt { place: self.own_place(told.place), ..theirs.here(told, now_ms) };
             let Some(reader) = self.readers.get(&id) else { break };
@@ -109,7 +122,8 @@ impl Stream {
                 continue;
             }
             let own = reader.attempts.get(&told.place.1).map(|live| live.attempt);
-            let next = copied(own, told, now_ms);
+            let told = reader.imported(told, now_ms);
+            let next = copied(own, told, now_ms).map(|next| dated_like(next, [Some(told), own]));
             let is_other = |own: Attempt| {
                 let is_same = (own.requester, own.counter) == (told.requester, told.counter);
                 own.is_held(now_ms) && told.is_held(now_ms) && !is_same
@@ -142,6 +156,7 @@ impl Stream {
         let (place, dot) = (told.place, told.place.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.unseat(place);
+
         let Some(live) = reader.attempts.get_mut(&dot) else { return };
         live.attempt = next.unwrap_or(live.attempt);
         let end = |it: &Attempt| if let Hold::Leased { until_ms } = it.hold { until_ms } else { 0 };
@@ -225,12 +240,15 @@ mod tests {
             death: None,
             redrives: 0,
             redriven_ms: 0,
+            schedule: None,
+            changed_ms: 0,
+            is_move: false,
         }
     }
 
     #[test]
     fn r22_times_travel_as_what_is_left_of_them() {
-        let told = Leases { top: 0, now_ms: 1_000, attempts: Vec::new() };
+        let told = Leases { top: 0, moved: 0, now_ms: 1_000, attempts: Vec::new() };
         let until = |until_ms| Hold::Leased { until_ms };
         assert_eq!(told.here(&attempt(1, 1, until(1_500)), 7_000).hold, until(7_500));
         assert_eq!(told.here(&attempt(1, 1, until(400)), 7_000).hold, until(6_400));

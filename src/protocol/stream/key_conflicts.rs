@@ -1,176 +1,208 @@
-//! Two contents that were sent under one key. Each replica keeps the first one that it receives, and
-//! refuses the other [F2]. The content that a majority has stays. If every replica has one, but no majority
-//! has the same, none was ever acknowledged, and all are dropped [F1].
+//! Rivals: two messages whose windows overlap under one key [F2].
 //!
-//! A replica never gives up the content that a majority has, so all replicas decide alike, whenever each of
-//! them compares.
+//! A replica stores the first that it receives and rejects the other, so at most one of them reaches a majority.
+//! Replicas hold different rivals only if two nodes coordinated sends under the key, as in a failover. Repair then
+//! asks all replicas which of the two they hold:
+//!
+//! | the responses show | what this replica does |
+//! | --- | --- |
+//! | that a majority holds its own | keeps it |
+//! | that a majority holds the other | drops its own, which was never acknowledged |
+//! | no majority, and a replica where the key is free | waits until that replica has stored one |
+//! | no majority, and the contents differ | stores both: either may have been acknowledged |
+//! | no majority, and the contents are equal | keeps the one that was delivered, or else the earlier one |
+//!
+//! A replica replaces a rival of equal content only in the commit that stores the other, and only if it has never
+//! leased it. Leases need a majority, so only one of the two is ever delivered [G8].
 
 use super::dedup::KeyedFact;
-use super::known_keys::Identity;
-use super::{Place, Stream, push_once};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::{Dot, KeyedId};
+use super::settle::Settling;
+use super::{Place, Stream};
+use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::layout::view::View;
-use crate::lease::Attempt;
-use crate::op::{Change, SettleAction, SettleItem};
+use crate::op::Change;
 use crate::quorum::reached;
-use std::collections::{BTreeMap, BTreeSet};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 
-/// Recorded for a key when no content won. It differs from every real content, so all sends under the key
-/// are refused as long as it is remembered.
-const NONE: [u8; 32] = [0xff; 32];
-
-/// The content that each replica reports under a name; `None`: it has none.
-pub type ContentByReplica = BTreeMap<NodeId, Option<[u8; 32]>>;
-
-/// The content that is to stay under a name, if the reports of the replicas decide it.
-#[must_use]
-pub fn decided_content(view: &View, told: &ContentByReplica) -> Option<[u8; 32]> {
-    let has_one = |node: &NodeId| told.get(node).is_some_and(Option::is_some);
-    let all_have_one = || view.replicas().iter().all(has_one).then_some(NONE);
-    majority_content(view, told).or_else(all_have_one)
+/// A message of this replica and its rival at another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conflict {
+    /// The message here.
+    pub own: KeyedId,
+    /// The other replica's message.
+    pub theirs: KeyedId,
+    /// The window of that message.
+    pub window: DedupWindow,
+    /// What to do if neither has a majority.
+    fallback: Resolution,
 }
 
-/// Which content a majority of the replicas has under a name.
-#[must_use]
-pub fn majority_content(view: &View, told: &ContentByReplica) -> Option<[u8; 32]> {
-    let mut of: BTreeMap<[u8; 32], BTreeSet<NodeId>> = BTreeMap::new();
-    for (node, content) in told {
-        if let Some(content) = content {
-            of.entry(*content).or_default().insert(*node);
+/// What a replica does about a [`Conflict`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Resolution {
+    /// Nothing, for now.
+    KeepOwn,
+    /// It drops its own message.
+    DropOwn,
+    /// It stores the other message beside its own.
+    KeepBoth,
+    /// It stores the other message in place of its own, if that is still undelivered.
+    Replace,
+}
+
+/// What a replica holds under the key of a [`Conflict`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Holding {
+    /// [`Conflict::own`] only.
+    Own,
+    /// [`Conflict::theirs`] only.
+    Theirs,
+    /// Both of them.
+    Both,
+    /// A third message.
+    Another,
+    /// No message.
+    Nothing,
+}
+
+/// The responses of the replicas.
+pub type Holders = BTreeMap<NodeId, Holding>;
+
+impl Conflict {
+    /// Applies the table in the module's documentation.
+    #[must_use]
+    pub fn resolve(&self, view: &View, holders: &Holders) -> Resolution {
+        let holding = |wanted| {
+            holders.iter().filter(move |(_, held)| **held == wanted).map(|(node, _)| *node)
+        };
+        // A new replica that is still copying holds nothing, whatever was acknowledged.
+        let has_vote = |node| view.deciding().iter().any(|set| set.contains(&node));
+        let is_majority = |wanted| reached(view, &holding(wanted).collect());
+        if self.fallback == Resolution::KeepBoth && holding(Holding::Both).next().is_some() {
+            // That replica will not drop either, so the others follow it.
+            Resolution::KeepBoth
+        } else if is_majority(Holding::Theirs) {
+            Resolution::DropOwn
+        } else if is_majority(Holding::Own) || holding(Holding::Nothing).any(has_vote) {
+            Resolution::KeepOwn
+        } else {
+            self.fallback
         }
     }
-    of.iter().find(|(_, nodes)| reached(view, nodes)).map(|(content, _)| *content)
 }
 
 impl Stream {
-    /// Those of another replica's keyed messages that have another content here, with the content here.
+    /// The message other than `id` that occupies the key during a window.
+    pub(super) fn rival(&self, id: KeyedId, window: DedupWindow) -> Option<KeyedId> {
+        let mut others = self.identities.overlapping(window).map(|(other, _)| other);
+        others.find(|other| *other != id).filter(|_| rule_on(Rule::KeysBindContent))
+    }
+
+    /// Whether this replica has leased a keyed message to a consumer, or a reader is done with it.
+    pub(super) fn is_delivered(&self, id: KeyedId) -> bool {
+        let (dot, matched) = (Dot::Keyed(id), self.identities.get(id).map_or(0, |it| it.matched));
+        let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
+        self.open_for_whom(dot).len() < matched.max(1)
+            || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_live_on())
+    }
+
+    /// What this replica holds of a conflict that any replica has found.
     #[must_use]
-    pub fn disputed(&self, facts: &[KeyedFact], now_ms: u64) -> Vec<(KeyedId, [u8; 32])> {
-        // If one of the two was sent after the other's window, they are no conflict: the later one soon
-        // replaces the other.
-        let is_same_send = |fact: &KeyedFact, own: &Identity| {
-            !self.is_earlier(fact, own) && !self.may_take(fact.id, fact.hlc)
-        };
-        self.differing(facts, now_ms, is_same_send)
+    pub fn holding(&self, conflict: &Conflict) -> Holding {
+        match (self.identities.contains(conflict.own), self.identities.contains(conflict.theirs)) {
+            (true, true) => Holding::Both,
+            (true, false) => Holding::Own,
+            (false, true) => Holding::Theirs,
+            (false, false) if self.is_key_taken(conflict.window) => Holding::Another,
+            (false, false) => Holding::Nothing,
+        }
     }
 
-    /// Keyed messages here that were sent after a message under the same key which the other replica still
-    /// has open, with the content here. A majority may have refused them because of that one.
+    /// The conflicts between this replica's messages and those of another.
     #[must_use]
-    pub fn premature(&self, facts: &[KeyedFact], now_ms: u64) -> Vec<(KeyedId, [u8; 32])> {
-        let waits =
-            |fact: &KeyedFact, own: &Identity| !fact.open.is_empty() && self.is_earlier(fact, own);
-        self.differing(facts, now_ms, waits)
-    }
-
-    /// Keyed messages that another replica has open, while a different one under the key is over here, but
-    /// not earlier by its stamp: a clock was set back between the two sends. They are taken only if a
-    /// majority has them open, as a replica that missed the end of a message also has it open.
-    #[must_use]
-    pub fn outlasted(&self, facts: &[KeyedFact], now_ms: u64) -> Vec<(KeyedId, [u8; 32])> {
-        let other = |fact: &KeyedFact| {
-            let own = self.identities.get(fact.id)?.content_mac;
-            let is_over =
-                self.is_retiring(fact.id, now_ms) && !self.is_present(Dot::Keyed(fact.id));
-            let waits = !fact.open.is_empty() && !self.may_take(fact.id, fact.hlc);
-            (is_over && waits && own != fact.content_mac).then_some((fact.id, own))
+    pub fn conflicts(&self, facts: &[KeyedFact]) -> Vec<Conflict> {
+        let conflict = |fact: &KeyedFact| {
+            let own = self.rival(fact.id, fact.identity.window)?;
+            let (identity, theirs) = (self.identities.get(own)?, &fact.identity);
+            let is_earlier = (theirs.window.from_ms, fact.id) < (identity.window.from_ms, own);
+            let fallback = match identity.content_mac == theirs.content_mac {
+                false => Resolution::KeepBoth,
+                true if !self.is_delivered(own) && (fact.is_delivered || is_earlier) => {
+                    Resolution::Replace
+                }
+                true => Resolution::KeepOwn,
+            };
+            Some(Conflict { own, theirs: fact.id, window: theirs.window, fallback })
         };
-        facts.iter().filter_map(other).collect()
+        facts
+            .iter()
+            .filter(|fact| !self.identities.contains(fact.id))
+            .filter_map(conflict)
+            .collect()
     }
 
-    fn differing(
-        &self,
-        facts: &[KeyedFact],
-        now_ms: u64,
-        is_meant: impl Fn(&KeyedFact, &Identity) -> bool,
-    ) -> Vec<(KeyedId, [u8; 32])> {
-        let other = |fact: &KeyedFact| {
-            let own = self.identities.get(fact.id)?;
-            let differs = own.content_mac != fact.content_mac && is_meant(fact, own);
-            (differs && !self.is_ended(fact.id, own, now_ms)).then_some((fact.id, own.content_mac))
-        };
-        facts.iter().filter_map(other).collect()
-    }
-
-    /// The contents that some names have here, in the order given; `None` where there is none.
-    #[must_use]
-    pub fn contents(&self, ids: &[KeyedId], now_ms: u64) -> Vec<Option<[u8; 32]>> {
-        let content = |id: &KeyedId| {
-            let identity = self.identities.get(*id)?;
-            (!self.is_ended(*id, identity, now_ms)).then_some(identity.content_mac)
-        };
-        ids.iter().map(content).collect()
-    }
-
-    /// The contents of those of some keyed messages that a reader here has open, in the order given; `None`
-    /// for the others.
-    #[must_use]
-    pub fn waiting_contents(&self, ids: &[KeyedId]) -> Vec<Option<[u8; 32]>> {
-        let waiting = |id: &KeyedId| {
-            let identity = self.identities.get(*id)?;
-            self.is_waiting(*id).then_some(identity.content_mac)
-        };
-        ids.iter().map(waiting).collect()
-    }
-
-    /// Gives up a content for the one that the replicas decided on, which repair then brings like any
-    /// missing message. `was`: the content that was here when the replicas were asked.
-    pub fn give_up_content(
+    /// Carries out a resolution. Repair then brings the other message like any missing one.
+    pub fn resolve_conflict(
         &mut self,
-        id: KeyedId,
-        (was, is): ([u8; 32], [u8; 32]),
+        conflict: Conflict,
+        resolution: Resolution,
         now_ms: u64,
     ) -> Vec<Change> {
+        self.admitted.remove(&conflict.theirs);
+        match resolution {
+            Resolution::KeepOwn => {}
+            Resolution::DropOwn => return self.discard(conflict.own, now_ms),
+            Resolution::KeepBoth => _ = self.admitted.insert(conflict.theirs, None),
+            Resolution::Replace => _ = self.admitted.insert(conflict.theirs, Some(conflict.own)),
+        }
+        Vec::new()
+    }
+
+    /// Whether repair may store a message: it has no rival here, or their conflict was resolved for it.
+    pub(super) fn may_admit(&self, id: KeyedId, window: DedupWindow) -> bool {
+        let is_allowed =
+            |replaced: &Option<KeyedId>| replaced.is_none_or(|own| !self.is_delivered(own));
+        self.rival(id, window).is_none() || self.admitted.get(&id).is_some_and(is_allowed)
+    }
+
+    /// Like [`Self::may_admit`], and drops the rival that the message replaces. The caller must then store it.
+    pub(super) fn admit(
+        &mut self,
+        id: KeyedId,
+        window: DedupWindow,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> bool {
+        let is_admitted = self.may_admit(id, window);
+        if let Some(Some(replaced)) = self.admitted.remove(&id).filter(|_| is_admitted) {
+            changes.extend(self.discard(replaced, now_ms));
+        }
+        is_admitted
+    }
+
+    /// Drops a message that has lost its key to a rival. It is not remembered as settled: a retry that finds it
+    /// would be told that it is a duplicate.
+    pub fn discard(&mut self, id: KeyedId, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
-        let Some(mut identity) = self.identities.get(id).cloned() else { return changes };
-        if identity.content_mac != was || was == is {
+        let Some(identity) = self.identities.get(id) else { return changes };
+        let place = (identity.hlc, Dot::Keyed(id));
+        // The sweep of a purge needs the identity. The next comparison comes back to it.
+        if self.readers.values().any(|reader| reader.purged.contains(place.1)) {
             return changes;
         }
-        let dot = DotSet::from_iter([Dot::Keyed(id)]);
-        let readers: Vec<SubscriptionId> = self.readers.keys().copied().collect();
-        for reader in readers {
-            self.settle_dots(reader, &dot, now_ms, &mut changes);
+        for reader in self.open_for_whom(place.1) {
+            self.finish(place, &mut Settling::of_repair(reader, now_ms, &mut changes));
         }
         self.identities.remove(id);
-        if is == NONE {
-            identity.content_mac = NONE;
-            self.identities.insert(id, identity.clone());
-            changes.push(Change::PutIdentity(id, identity));
-        } else {
-            push_once(&mut changes, Change::DeleteIdentity(id));
-        }
+        changes.push(Change::DeleteIdentity(id));
         changes
     }
 
-    /// Whether this replica has granted the lease that a request names. The request is then about the
-    /// message that is here, even if the stamps differ.
-    pub(super) fn was_granted(&self, id: SubscriptionId, item: &SettleItem) -> bool {
-        let is_its =
-            |last: &Attempt| last.requester == item.requester && last.counter == item.counter;
-        self.attempt(id, item.place.1).is_some_and(is_its)
-    }
-
-    /// Whether a holder's request may be about another content than the one here, as its stamp differs. A
-    /// replica that did not grant the lease cannot tell.
-    pub(super) fn may_mean_another(&self, id: SubscriptionId, item: &SettleItem) -> bool {
-        let (stamp, dot) = item.place;
-        let is_holders = matches!(
-            item.action,
-            SettleAction::Ack
-                | SettleAction::Extend { .. }
-                | SettleAction::Renew { .. }
-                | SettleAction::Release { .. }
-        );
-        let Dot::Keyed(key) = dot else { return false };
-        let granted = self.was_granted(id, item);
-        let is_other = self.identities.get(key).is_some_and(|own| own.hlc != stamp);
-        is_holders && is_other && !granted && self.is_open(id, dot)
-    }
-
-    /// Does not hand out a ready message until then: other replicas have another content under its name,
-    /// have leased it, or do not find it due, so a request for it would fail.
+    /// Does not hand out a ready message until then: other replicas hold a rival, have leased it, or do not find it
+    /// due, so a request for it would fail.
     pub fn set_aside(&mut self, id: SubscriptionId, place: Place, until_ms: u64, now_ms: u64) {
         let place = self.own_place(place);
         if let Some(reader) = self.readers.get_mut(&id) {

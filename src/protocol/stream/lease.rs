@@ -4,8 +4,9 @@ use super::reader::{Live, OpenGrant, Reader, Standing};
 use super::{Place, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, Death, Hold, judge_lease};
-use crate::message::envelope::{DeathReason, Kept};
-use crate::op::{Change, Closes, Failures, LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaRefusal};
+use crate::message::envelope::{DeathReason, Envelope, Kept};
+use crate::op::{Change, Closes, Failures, LeaseOp, LeaseVote, Purpose, ReplicaRefusal};
+use std::sync::Arc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::invariant;
 use tertulia_base::rules::{Rule, rule_on};
@@ -251,16 +252,22 @@ impl Stream {
         let mut votes = Vec::with_capacity(op.dots.len());
         let mut granted = Vec::with_capacity(op.dots.len());
         for (i, wanted) in op.dots.iter().enumerate() {
-            if let Some(envelope) = wanted.envelope.as_ref().filter(|it| !self.is_ahead(it)) {
-                let received_ms = now_ms.saturating_sub(wanted.age_ms);
-                let brought = (envelope, wanted.open.as_slice());
-                self.keep_brought(brought, received_ms, now_ms, &mut changes);
+            if let Some(envelope) = &wanted.envelope {
+                self.keep_brought(
+                    (envelope, &wanted.open),
+                    wanted.retained_from_ms,
+                    now_ms,
+                    &mut changes,
+                );
             }
             let place = self.own_place(wanted.place);
             let told = op.failures.get(i).copied().unwrap_or_default();
-            let vote = match self.judge_content(wanted) {
-                Some(vote) => vote,
-                None => self.judge(place, op, told, now_ms),
+            let has_rival = |it: &Arc<Envelope>| {
+                !self.is_known(place.1) && self.key_taken(&it.header).is_some()
+            };
+            let vote = match wanted.envelope.as_ref().is_some_and(has_rival) {
+                true => LeaseVote::OtherContent,
+                false => self.judge(place, op, told, now_ms),
             };
             if let LeaseVote::Granted { receive_count, failure_count } = vote {
                 let counts = (receive_count, failure_count);
@@ -289,38 +296,19 @@ impl Stream {
         let (death, hold) = match op.purpose {
             Purpose::Bury => (died(DeathReason::MaxFailures), Hold::Dead),
             Purpose::BuryExpired => (died(DeathReason::Expired), Hold::Dead),
-            Purpose::Deliver | Purpose::DeliverDead | Purpose::Expire => {
+            Purpose::Deliver | Purpose::DeliverDead | Purpose::Expire | Purpose::Move => {
                 let until_ms = now_ms.saturating_add(held_ms(op.duration_ms));
                 (last.and_then(|last| last.death), Hold::Leased { until_ms })
             }
         };
-        Attempt {
-            place,
-            counter: op.counter,
-            requester: op.requester,
+        let next = Attempt {
             receive_count,
             failure_count,
-            hold,
             death,
-            redrives: last.map_or(0, |last| last.redrives),
-            redriven_ms: last.map_or(0, |last| last.redriven_ms),
-        }
-    }
-
-    /// The refusal if another content than the requested one is here: a vote is about a content, not about
-    /// a name alone [R11]. If the requested message was sent after the other's window, the vote asks for
-    /// its payload first.
-    fn judge_content(&self, wanted: &LeaseDot) -> Option<LeaseVote> {
-        let (place, content_mac) = (wanted.place, wanted.content_mac?);
-        let Dot::Keyed(id) = place.1 else { return None };
-        if self.content_mac(place.1)? == content_mac || !rule_on(Rule::VotesNameTheContent) {
-            return None;
-        }
-        let is_asked_again = wanted.envelope.is_some();
-        Some(match !is_asked_again && self.may_take(id, place.0) {
-            true => LeaseVote::NeedsPayload,
-            false => LeaseVote::OtherContent,
-        })
+            is_move: op.purpose == Purpose::Move,
+            ..Attempt::new(place, op.requester, op.counter, hold).following(last)
+        };
+        self.readers.get(&op.reader).map_or(next, |reader| reader.dated(next, now_ms))
     }
 
     fn judge(&self, place: Place, op: &LeaseOp, told: Failures, now_ms: u64) -> LeaseVote {
@@ -356,6 +344,7 @@ impl Stream {
             }
             // The requester has read the message itself: its marks do not show that its retention is over.
             (Purpose::Expire, _) => true,
+            (Purpose::Move, standing) => same || standing != Standing::Expired,
             (Purpose::BuryExpired, standing) => same || standing != Standing::Dead,
             (Purpose::Deliver, Standing::Ready)
             | (Purpose::DeliverDead, Standing::Dead)

@@ -1,23 +1,17 @@
-//! Copies made by links whose names are hashes: those of keyed messages, and copies of copies.
+//! Copies whose names are hashes: those that moves make, and those that links make of keyed messages and of copies.
 //!
 //! A copy is remembered until its original cannot be copied again [F17]. Time alone does not decide that:
 //! an original that waits behind an obstacle, or on a node that is down, may be copied again long after the
 //! first copy was made. So all replicas of the original are asked, and asked again when every request that
 //! was under way the first time has ended [R54].
-//!
-//! While a copy is remembered, the same content sent again under the same key counts as that copy, even if
-//! the key's window is over.
 
 use super::Stream;
+use super::reader::Reader;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::message::envelope::Original;
 use std::ops::Bound;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
-
-/// How long a copy is remembered at least, in ms. Repair compares only younger copies, as replicas forget
-/// the older ones at different times.
-pub(super) const COPY_MS: u64 = 60_000;
 
 /// How long after an original was found to be over it is asked about again, in ms: longer than an
 /// operation lives.
@@ -64,6 +58,29 @@ impl Stream {
             }
         }
         over
+    }
+
+    /// Whether a message may be a dead letter that a link has moved here. Reads no payload.
+    #[must_use]
+    pub fn may_be_dead_letter(&self, dot: Dot) -> bool {
+        match dot {
+            Dot::Minted { .. } => false,
+            Dot::Derived { link, .. } => link.may_carry_dead_letters(),
+            Dot::Keyed(id) => {
+                let original = self.identities.get(id).and_then(|it| it.original.as_ref());
+                original.is_some_and(|it| it.is_dead_letter)
+            }
+        }
+    }
+
+    /// Whether [`Self::may_be_dead_letter`] holds for any message that a reader has open.
+    #[must_use]
+    pub fn may_have_dead_letters(&self, id: SubscriptionId) -> bool {
+        let Some(Reader { open, .. }) = self.readers.get(&id) else { return false };
+        let mut links = open.origins().filter_map(|origin| origin.route);
+        let mut copies = self.identities.copies.keys().map(|id| Dot::Keyed(*id));
+        links.any(|(link, _)| link.may_carry_dead_letters())
+            || copies.any(|dot| open.contains(dot) && self.may_be_dead_letter(dot))
     }
 
     /// Whether each of some messages is not open for a reader here; `None` when it cannot be told [R13].

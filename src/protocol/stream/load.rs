@@ -7,6 +7,7 @@ use super::{Place, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::lease::{Attempt, GrantRow, Rules};
+use crate::time::ClockOffset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Boot, NodeId, RequesterId, SubscriptionId};
@@ -15,6 +16,8 @@ use tertulia_base::invariant;
 /// What was read from the disk of a stream.
 #[derive(Debug, Default)]
 pub struct Loaded {
+    /// The replica's clocks now.
+    pub offset: ClockOffset,
     /// Its meta row.
     pub meta: StreamMeta,
     /// Its subscription set.
@@ -65,7 +68,8 @@ impl Stream {
         now_ms: u64,
         rules: &dyn Fn(SubscriptionId) -> Rules,
     ) -> Self {
-        let Loaded { meta, set, holes, is_suspect, sizes, marks, identities, mut readers } = loaded;
+        let Loaded { offset, meta, set, holes, is_suspect, sizes, marks, identities, mut readers } =
+            loaded;
         let mut stream = Self {
             me,
             boot,
@@ -80,7 +84,9 @@ impl Stream {
             holes,
             is_suspect,
             doubted: DotSet::new(),
-            dedup_ms: u64::MAX,
+            admitted: BTreeMap::new(),
+            offset,
+            timers_offset: offset,
             drawn: 0,
             sizes,
         };
@@ -114,9 +120,10 @@ impl Stream {
         now_ms: u64,
         rules: Rules,
     ) -> Reader {
-        let mut reader = Reader::new(id, rules);
+        let mut reader = Reader::new(id, rules, self.timers_offset);
         let LoadedReader { meta, mut open, head, read_to, grants, attempts, reasons } = loaded;
         (reader.floor, reader.top, reader.purged) = (meta.floor, meta.floor, meta.purged);
+        reader.moved.forgotten = meta.forgotten_moves;
         open.subtract(&reader.purged);
         reader.open_count = open.len();
         let has_all = id == SubscriptionId::QUEUE && reader.open_count == self.sizes.len();
@@ -125,18 +132,16 @@ impl Stream {
         let marked = self.marked(&reader);
         for (dot, mark) in &marked {
             reader.join_group((mark.hlc, *dot), mark);
-            if mark.ends_ms != 0 {
-                reader.ends.insert((mark.ends_ms, *dot));
-            }
+            reader.watch_ttl(*dot, mark);
         }
-        // A row that outlived its message must not count for a later message under the same key [F1].
+        // A name can come again after the clock was set back. Rows of the earlier message must not count.
         let is_here = |attempt: &Attempt| self.own_place(attempt.place) == attempt.place;
         for (requester, mut row) in grants {
             row.attempts.retain(is_here);
             load_grant(&mut reader, requester, &row, now_ms);
         }
         for attempt in attempts.into_iter().filter(is_here) {
-            load_attempt(&mut reader, attempt);
+            load_attempt(&mut reader, attempt, now_ms);
         }
         reader.window.scanned_to(read_to);
         let marked = marked.into_iter().map(|(dot, mark)| (mark.hlc, dot));
@@ -218,10 +223,13 @@ fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_m
         .insert(requester, OpenGrant { counter: row.counter, open, holder, unchecked_since_ms });
 }
 
-fn load_attempt(reader: &mut Reader, attempt: Attempt) {
+fn load_attempt(reader: &mut Reader, attempt: Attempt, now_ms: u64) {
     let dot = attempt.place.1;
     reader.top = reader.top.max(attempt.counter);
     if !reader.open.contains(dot) {
+        if attempt.may_live_on() {
+            reader.moved.insert(&attempt, now_ms);
+        }
         return;
     }
     match reader.attempts.get_mut(&dot) {

@@ -9,9 +9,11 @@
 //! a message goes when no reader has it open.
 
 mod damage;
+mod deadlines;
 mod dedup;
 mod ended_boots;
 mod gaps;
+mod groups;
 mod handoff;
 mod key_conflicts;
 mod known_keys;
@@ -36,12 +38,12 @@ pub use dedup::KeyedFact;
 pub use ended_boots::{CopyPath, Lives, ended, ended_copies, farewell};
 pub use gaps::{Journey, LinkProgress, done_below};
 pub use handoff::{Idle, Leases};
-pub use key_conflicts::{ContentByReplica, decided_content, majority_content};
+pub use key_conflicts::{Conflict, Holders, Holding, Resolution};
 pub use known_keys::Identity;
 pub use lease::{PickedMessage, held_ms};
 pub use load::{Loaded, LoadedReader};
 pub use message_id::MessageId;
-pub use purge::PurgeScope;
+
 pub use reader::{Mark, Standing};
 pub use repair::{Repaired, Summary};
 pub use sizes::Sizes;
@@ -51,7 +53,8 @@ use super::lease::{Attempt, Rules};
 use super::op::{Change, Closes, ReplicaRefusal, Seal};
 use super::record::Filter;
 use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
+use crate::crdt::dot::{Dot, KeyedId};
+use crate::time::ClockOffset;
 use known_keys::{Denied, Identities};
 use reader::Reader;
 use repair::fnv;
@@ -115,6 +118,8 @@ pub struct ReaderMeta {
     pub floor: u64,
     /// Messages that a purge has settled, and whose rows are still being removed.
     pub purged: DotSet,
+    /// The greatest fence of a move whose tombstone is not here [R58].
+    pub forgotten_moves: u64,
 }
 
 /// A replica's state of a stream.
@@ -130,6 +135,8 @@ pub struct Stream {
     identities: Identities,
     /// Keyed dots that neither repair nor a lease request may bring for now.
     denied: Denied,
+    /// Messages that repair may store although they have a rival here, each with the rival that it replaces, if any.
+    admitted: BTreeMap<KeyedId, Option<KeyedId>>,
     seal: Option<Seal>,
     set: Arc<SubscriptionSet>,
     readers: BTreeMap<SubscriptionId, Reader>,
@@ -143,8 +150,10 @@ pub struct Stream {
     is_suspect: bool,
     /// The messages that may have been lost with that row.
     doubted: DotSet,
-    /// The deduplication window of keyed messages, in ms, as last set.
-    dedup_ms: u64,
+    /// As last set.
+    offset: ClockOffset,
+    /// The offset with which the readers' timers were computed.
+    timers_offset: ClockOffset,
     /// The greatest number drawn under this boot for a message of which nothing is known here any more.
     drawn: u64,
 }
@@ -177,7 +186,11 @@ impl Stream {
     /// What is to be persisted of a reader.
     #[must_use]
     pub fn reader_meta(&self, id: SubscriptionId) -> ReaderMeta {
-        let meta = |r: &Reader| ReaderMeta { floor: r.floor, purged: r.purged.clone() };
+        let meta = |r: &Reader| ReaderMeta {
+            floor: r.floor,
+            purged: r.purged.clone(),
+            forgotten_moves: r.moved.forgotten,
+        };
         self.readers.get(&id).map(meta).unwrap_or_default()
     }
 
@@ -185,18 +198,6 @@ impl Stream {
     #[must_use]
     pub fn set(&self) -> &Arc<SubscriptionSet> {
         &self.set
-    }
-
-    /// Whether no message that is remembered here had that place. The greatest possible stamp matches any.
-    fn is_new(&self, (hlc, dot): Place, now_ms: u64) -> bool {
-        match dot {
-            Dot::Keyed(id) => {
-                let known = self.identities.get(id);
-                let is_named = |own: &Identity| own.hlc == hlc || hlc.wall_ms == u64::MAX;
-                known.is_none_or(|own| !is_named(own) && self.is_retiring(id, now_ms))
-            }
-            _ => !self.is_known(dot),
-        }
     }
 
     /// Whether it is a topic.
@@ -390,6 +391,9 @@ impl Stream {
             for place in std::mem::take(&mut reader.failed) {
                 reader.seat(place, None, self.marks.get(&place.1), now_ms);
             }
+        }
+        if old.is_grouped != rules.is_grouped {
+            self.regroup(id, now_ms);
         }
     }
 

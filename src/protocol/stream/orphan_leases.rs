@@ -214,6 +214,7 @@ fn stands_again(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64) -
             requester: RequesterId([0; 16]),
             receive_count: 0,
             hold: Hold::Released { ready_ms: 0 },
+            is_move: false,
             ..undone
         },
     }

@@ -6,86 +6,17 @@ use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::Rules;
 use crate::op::{Change, Closes, ReplicaRefusal};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// The messages that a purge settles: those that some replicas had seen when they were asked.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PurgeScope {
-    dots: DotSet,
-    /// The latest stamp that each node has given to a keyed message among them. A key can be used again, so
-    /// its dot alone does not name one message. By node, so that no two clocks are compared.
-    stamps: BTreeMap<NodeId, Hlc>,
-}
-
-impl PurgeScope {
-    /// Adds the messages that another replica has seen.
-    pub fn merge(&mut self, other: &Self) {
-        self.dots.merge(&other.dots);
-        other.stamps.values().for_each(|stamp| self.include(*stamp));
-    }
-
-    /// The scope for another try, from what the replicas report now: without keys that were settled and
-    /// forgotten meanwhile [F1], and with the stamps that the remaining keys have at those replicas.
-    #[must_use]
-    pub fn renewed(&self, now: Self) -> Self {
-        let mut dots = self.dots.numbered();
-        dots.merge(&self.dots.intersection(&now.dots));
-        Self { dots, stamps: now.stamps }
-    }
-
-    fn include(&mut self, stamp: Hlc) {
-        let latest = self.stamps.entry(stamp.node).or_insert(stamp);
-        *latest = stamp.max(*latest);
-    }
-
-    fn includes(&self, stamp: Hlc) -> bool {
-        self.stamps.get(&stamp.node).is_some_and(|latest| stamp <= *latest)
-    }
-}
-
 impl Stream {
-    /// This replica's part of the scope of a purge that begins now.
-    #[must_use]
-    pub fn purge_scope(&self) -> PurgeScope {
-        let mut scope = PurgeScope { dots: self.seen(), stamps: BTreeMap::new() };
-        let stored = self.identities.iter().filter(|(id, _)| self.is_present(Dot::Keyed(*id)));
-        stored.for_each(|(_, identity)| scope.include(identity.hlc));
-        scope
-    }
-
-    /// Settles the messages of a scope for a reader. Returns how many were open.
-    ///
-    /// # Errors
-    /// [`ReplicaRefusal::Sealed`]; [`ReplicaRefusal::NoReader`]; [`ReplicaRefusal::Behind`] if a message is
-    /// missing here, or a key has a later stamp than the scope knows. That may be a new message or a retry of
-    /// the purged one, so this replica can neither settle it nor confirm the purge without it [R31].
-    pub fn purge_within(
-        &mut self,
-        record_version: u64,
-        id: SubscriptionId,
-        scope: &PurgeScope,
-        now_ms: u64,
-    ) -> Result<(u64, Vec<Change>), ReplicaRefusal> {
-        let open = scope.dots.keyed().filter(|key| self.is_open(id, Dot::Keyed(*key)));
-        let has_later =
-            open.filter_map(|key| self.identities.get(key)).any(|own| !scope.includes(own.hlc));
-        if has_later && rule_on(Rule::PurgeSparesLaterSends) {
-            return Err(ReplicaRefusal::Behind);
-        }
-        self.purge(record_version, id, &scope.dots, now_ms)
-    }
-
     /// Settles exactly these dots for a reader, whatever grants exist [R32], in one change: their
     /// rows are removed afterwards, piece by piece, by [`Stream::sweep`]. Returns how many.
     ///
     /// # Errors
-    /// [`ReplicaRefusal::Sealed`]; [`ReplicaRefusal::NoReader`].
-    pub(super) fn purge(
+    /// [`ReplicaRefusal::Sealed`]; [`ReplicaRefusal::NoReader`]; [`ReplicaRefusal::Behind`] if a message is missing.
+    pub fn purge(
         &mut self,
         record_version: u64,
         id: SubscriptionId,
@@ -164,30 +95,13 @@ impl Stream {
             if !reader.purged.remove(place.1) {
                 continue;
             }
-            if matches!(place.1, Dot::Keyed(_)) {
-                reader.swept.insert(place.1);
-            }
+
             if id != SubscriptionId::QUEUE {
                 changes.push(Change::DeleteOpen(id, *place));
             }
             self.drop_if_settled(*place, &mut changes);
         }
         changes
-    }
-
-    /// Removes what is left of a purged message before a new one takes its name. On the disk the name
-    /// counts as purged until the sweep has ended, and after a restart that would hide the new message.
-    pub(super) fn sweep_before(&mut self, place: Place, changes: &mut Vec<Change>) {
-        let is_left =
-            |reader: &Reader| reader.purged.contains(place.1) || reader.swept.contains(place.1);
-        let left = self.readers.iter().filter(|(_, reader)| is_left(reader));
-        let ids: Vec<SubscriptionId> = left.map(|(id, _)| *id).collect();
-        for id in ids {
-            changes.extend(self.sweep(id, &[place]));
-            if self.readers.get(&id).is_some_and(|reader| reader.swept.contains(place.1)) {
-                push_once(changes, Change::PutReader(id));
-            }
-        }
     }
 
     /// The messages that a reader's sweep is about to remove; what is purged during it is left to the next
@@ -202,13 +116,12 @@ impl Stream {
     pub fn swept(&mut self, id: SubscriptionId, all: &DotSet) -> Vec<Change> {
         let leaves = self.is_topic() && !self.set.filters.contains_key(&id);
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
-        // What was purged, sent anew and purged again since the sweep began is for the next one, too.
-        let again = reader.purged.intersection(&std::mem::take(&mut reader.swept));
         reader.purged.subtract(all);
-        reader.purged.merge(&again);
         if leaves && reader.open.is_empty() && reader.purged.is_empty() {
+            let tombstones = reader.moved.dots().map(|dot| Change::DeleteAttempt(id, dot));
+            let changes = tombstones.chain([Change::DeleteReader(id)]).collect();
             self.readers.remove(&id);
-            return vec![Change::DeleteReader(id)];
+            return changes;
         }
         vec![Change::PutReader(id)]
     }
@@ -250,7 +163,9 @@ impl Stream {
         self.set = Arc::new(set.clone());
         let mut changes = vec![Change::PutSet];
         for id in set.filters.keys() {
-            self.readers.entry(*id).or_insert_with(|| Reader::new(*id, rules(*id)));
+            self.readers
+                .entry(*id)
+                .or_insert_with(|| Reader::new(*id, rules(*id), self.timers_offset));
         }
         for id in left {
             let open = self.readers[&id].open.clone();
@@ -294,9 +209,7 @@ impl Stream {
             }
             if let Some(mark) = mark {
                 reader.join_group(place, mark);
-                if mark.ends_ms != 0 {
-                    reader.ends.insert((mark.ends_ms, dot));
-                }
+                reader.watch_ttl(dot, mark);
             }
             reader.seat(place, None, mark, now_ms);
             changes.push(Change::PutOpen(id, place));

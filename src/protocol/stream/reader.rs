@@ -1,6 +1,6 @@
 //! A reader: the messages that it is not done with, and the state of each.
 
-use super::outlived::Outlived;
+use super::outlived::{Moved, Outlived};
 use super::waits::Waits;
 use super::window::Window;
 use super::{Counts, Place, push_once};
@@ -9,6 +9,7 @@ use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, GrantRow, Hold, Rules};
 use crate::message::envelope::{GroupHash, Kept};
 use crate::op::Change;
+use crate::time::{ClockOffset, Moment};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,12 +22,21 @@ use tertulia_base::rules::{Rule, rule_on};
 pub struct Mark {
     /// Its stamp: with the dot, its place.
     pub hlc: Hlc,
-    /// Not due before this reading of the replica's service clock, in ms [F11].
-    pub ready_ms: u64,
-    /// Over from this reading on, in ms; 0: by retention only.
-    pub ends_ms: u64,
+    /// When it entered the stream [F11].
+    pub entered: Moment,
+    /// It is due this long after that, in ms.
+    pub delay_ms: u64,
+    /// It expires this long after that, in ms; 0: by retention only.
+    pub ttl_ms: u64,
     /// Its group.
     pub group: Option<GroupHash>,
+}
+
+impl Mark {
+    /// When its TTL ends, on the service clock, in ms.
+    pub(super) fn ends_ms(&self, offset: ClockOffset) -> Option<u64> {
+        (self.ttl_ms > 0).then(|| self.entered.deadline_ms(self.ttl_ms, offset))
+    }
 }
 
 /// The state of a message for a reader.
@@ -84,6 +94,8 @@ pub(super) struct OpenGrant {
 pub(super) struct Reader {
     pub(super) id: SubscriptionId,
     pub(super) rules: Rules,
+    /// The offset with which `waits` and `ends` were computed.
+    pub(super) offset: ClockOffset,
     /// What it is not done with. For a queue these are the messages that are here [F29].
     pub(super) open: DotSet,
     /// How many these are: to count the set itself takes a walk over its intervals.
@@ -97,6 +109,7 @@ pub(super) struct Reader {
     pub(super) attempts: BTreeMap<Dot, Live>,
     pub(super) grants: BTreeMap<RequesterId, OpenGrant>,
     pub(super) outlived: Outlived,
+    pub(super) moved: Moved,
     /// Running leases by their end on the service clock.
     pub(super) leases: BTreeSet<(u64, Dot)>,
     /// The last lease of which other replicas were asked whether it is over.
@@ -123,8 +136,6 @@ pub(super) struct Reader {
     pub(super) aside: BTreeMap<Dot, (u64, Place)>,
     /// Messages that a purge has settled, and whose rows are still being removed.
     pub(super) purged: DotSet,
-    /// Purged messages with a key whose rows were removed since the last sweep ended.
-    pub(super) swept: DotSet,
     /// Requests that are granted nothing more, until then on the service clock in ms: all that is still
     /// under way for them has expired by then [R54]. In memory only: a restart breaks the connections, and
     /// so ends what is under way.
@@ -132,10 +143,12 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(id: SubscriptionId, rules: Rules) -> Self {
+    pub(super) fn new(id: SubscriptionId, rules: Rules, offset: ClockOffset) -> Self {
         Self {
             id,
             rules,
+            offset,
+            moved: Moved::default(),
             open: DotSet::new(),
             open_count: 0,
             bytes: 0,
@@ -158,7 +171,7 @@ impl Reader {
             window: Window::default(),
             aside: BTreeMap::new(),
             purged: DotSet::new(),
-            swept: DotSet::new(),
+
             withdrawn: BTreeMap::new(),
         }
     }
@@ -208,8 +221,10 @@ impl Reader {
         if attempt.is_some_and(|it| it.is_held(now_ms)) {
             return Standing::Leased;
         }
-        let has_died = attempt.is_some_and(|it| it.retained_since_ms().is_some());
-        if !has_died && mark.is_some_and(|mark| mark.ends_ms != 0 && mark.ends_ms <= now_ms) {
+        let ends_ms = mark.and_then(|mark| mark.ends_ms(self.offset));
+        if ends_ms.is_some_and(|ends_ms| ends_ms <= now_ms)
+            && !attempt.is_some_and(Attempt::has_died)
+        {
             return Standing::Expired;
         }
         if attempt.is_some_and(|it| it.is_dead(now_ms)) {
@@ -226,9 +241,20 @@ impl Reader {
 
     /// From when on a message is due, on the service clock; 0: from the beginning.
     pub(super) fn due_ms(&self, dot: Dot, mark: Option<&Mark>) -> u64 {
-        let delayed = mark.map_or(0, |mark| mark.ready_ms);
-        let paused = self.attempts.get(&dot).map_or(0, |it| it.attempt.due_ms(&self.rules));
-        delayed.max(paused)
+        let attempt = self.attempts.get(&dot).map(|live| &live.attempt);
+        let delay = match attempt.and_then(|it| Some((it, it.changed()?, it.schedule?))) {
+            Some((attempt, ..)) if attempt.has_died() => None,
+            Some((_, rescheduled, schedule)) => Some((rescheduled, schedule.delay_ms)),
+            None => mark.map(|mark| (mark.entered, mark.delay_ms)),
+        };
+        let delay = delay.filter(|(_, delay_ms)| *delay_ms > 0);
+        let delayed = delay.map_or(0, |(from, delay_ms)| from.deadline_ms(delay_ms, self.offset));
+        delayed.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
+    }
+
+    /// Starts the timer of a message's TTL, if it has one.
+    pub(super) fn watch_ttl(&mut self, dot: Dot, mark: &Mark) {
+        self.ends.extend(mark.ends_ms(self.offset).map(|ends_ms| (ends_ms, dot)));
     }
 
     /// Whether an older message of its group goes first, or another one of it is under lease.

@@ -8,22 +8,24 @@
 //! is open at some replica enters a context only together with its payload. A replica that cannot tell what
 //! it lacks gives no evidence at all [R13].
 
+use super::deadlines::dated_like;
 use super::reader::{Live, Reader};
 use super::settle::Settling;
 use super::{Place, SetMark, Stream, StreamKind, push_once};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, Hold};
+use crate::lease::{Attempt, Fate, Hold};
 use crate::message::envelope::{Envelope, Kept};
 use crate::op::{Change, Seal};
+use crate::time::Moment;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// Dead and redriven dots, by how often they were redriven and whether they are dead.
-pub type Fates = BTreeMap<(u32, bool), DotSet>;
+/// Dead, redriven and rescheduled dots.
+pub type Fates = BTreeMap<Fate, DotSet>;
 
 /// What a replica knows of a stream, without its keyed messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +36,7 @@ pub struct Summary {
     pub open: BTreeMap<SubscriptionId, DotSet>,
     /// Open messages whose payload cannot be read here: asked for, never given [R13].
     pub holes: DotSet,
-    /// Dead and redriven messages of each reader.
+    /// Dead, redriven and rescheduled messages of each reader.
     pub fates: BTreeMap<SubscriptionId, Fates>,
     /// One digest per bucket of keyed messages ([`KeyedId`]'s first byte) that is not empty.
     pub keyed: BTreeMap<u8, u64>,
@@ -54,8 +56,8 @@ pub struct Repaired {
     pub envelope: Arc<Envelope>,
     /// The readers that have it open at the sending replica.
     pub open: Vec<SubscriptionId>,
-    /// How long ago the sending replica stored it, in ms.
-    pub age_ms: u64,
+    /// See [`Moment::retained_from_ms`].
+    pub retained_from_ms: u64,
 }
 
 impl Summary {
@@ -212,26 +214,15 @@ impl Stream {
         }
     }
 
-    /// Stores messages that this replica lacks, each in one batch with its context [R12]. Their times go on
-    /// from where they stand at the sending replica [F11, R22].
+    /// Stores messages that this replica lacks, each in one batch with its context [R12].
     pub fn merge_messages(&mut self, repaired: &[Repaired], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
-        for Repaired { envelope, open, age_ms } in repaired {
+        for Repaired { envelope, open, retained_from_ms } in repaired {
             let header = &envelope.header;
             let place: Place = (header.hlc, header.dot);
-            let dot = header.dot;
-            if self.is_ahead(envelope) {
+            if !self.keep_brought((envelope, open), *retained_from_ms, now_ms, &mut changes) {
                 continue;
             }
-            let is_news = match dot {
-                Dot::Keyed(id) => self.may_take(id, header.hlc),
-                _ => !self.is_known(dot),
-            };
-            if self.fill_hole(envelope, (*age_ms, now_ms), &mut changes) || !is_news {
-                continue;
-            }
-            let received_ms = now_ms.saturating_sub(*age_ms);
-            self.keep_brought((envelope, open), received_ms, now_ms, &mut changes);
             // A reader that is done with it at the sending replica is done with it here.
             let done: Vec<SubscriptionId> = self
                 .open_for_whom(header.dot)
@@ -250,24 +241,16 @@ impl Stream {
     pub(super) fn fill_hole(
         &mut self,
         envelope: &Arc<Envelope>,
-        (age_ms, now_ms): (u64, u64),
+        entered: Moment,
+        now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> bool {
         let dot = envelope.header.dot;
         let Some(hole) = self.holes.iter().find(|(_, hole)| *hole == dot).copied() else {
             return false;
         };
-        if let Dot::Keyed(key) = dot
-            && self
-                .identities
-                .get(key)
-                .is_some_and(|it| it.content_mac != envelope.header.content_mac)
-        {
-            return false;
-        }
         self.holes.remove(&hole);
-        let received_ms = now_ms.saturating_sub(age_ms);
-        let row = Kept { received_ms, envelope: envelope.clone() }.to_bytes();
+        let row = Kept { received_ms: entered.service_ms, envelope: envelope.clone() }.to_bytes();
         let old = u64::from(self.sizes.get(dot));
         self.sizes.insert(dot, row.len());
         for reader in self.readers.values_mut().filter(|reader| reader.open.contains(dot)) {
@@ -301,7 +284,7 @@ impl Stream {
         !self.holes.is_empty() && self.holes.contains(&place)
     }
 
-    /// Messages of which another replica knows a later death or redrive.
+    /// Messages of which another replica knows a later death, redrive or schedule.
     #[must_use]
     pub fn lacks_fates(&self, theirs: &Summary) -> BTreeMap<SubscriptionId, DotSet> {
         let mut lacking: BTreeMap<SubscriptionId, DotSet> = BTreeMap::new();
@@ -322,11 +305,11 @@ impl Stream {
     #[must_use]
     pub fn attempts_at(&self, id: SubscriptionId, dots: &DotSet, max: usize) -> Vec<Attempt> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
-        let of = |dot| reader.attempts.get(&dot).map(|live| live.attempt);
+        let of = |dot| reader.attempts.get(&dot).map(|live| reader.exported(live.attempt));
         dots.iter().filter_map(of).take(max).collect()
     }
 
-    /// Takes over that messages died or were redriven. A lease that runs here stays.
+    /// Takes over that messages died, were redriven or were rescheduled. A lease that runs here stays.
     pub fn merge_fates(
         &mut self,
         id: SubscriptionId,
@@ -339,14 +322,23 @@ impl Stream {
             let theirs = Attempt { place: self.own_place(theirs.place), ..*theirs };
             let dot = theirs.place.1;
             let Some(reader) = self.readers.get_mut(&id) else { break };
-            let fate = (theirs.redrives, theirs.death.is_some());
+            let (fate, theirs) = (theirs.fate(), reader.imported(theirs, now_ms));
             let own = reader.attempts.get(&dot).map(|live| live.attempt);
             let is_held = own.is_some_and(|own| own.is_held(now_ms));
             if !reader.open.contains(dot) || is_held || reader.fate(dot) >= fate {
                 continue;
             }
-            let attempt = copied_fate(theirs, own.map_or(0, |own| own.counter), now_ms);
-            self.put_fate(id, attempt, now_ms, &mut changes);
+            let schedule = theirs.schedule.max(own.and_then(|own| own.schedule));
+            let attempt = match own {
+                Some(own) if (own.redrives, own.death.is_some()) == (fate.0, fate.1) => own,
+                _ => copied_fate(theirs, own.map_or(0, |own| own.counter), now_ms),
+            };
+            self.put_fate(
+                id,
+                dated_like(Attempt { schedule, ..attempt }, [Some(theirs), own]),
+                now_ms,
+                &mut changes,
+            );
         }
         changes
     }
@@ -361,6 +353,7 @@ impl Stream {
         let place = attempt.place;
         let mark = self.marks.get(&place.1).copied();
         let Some(reader) = self.readers.get_mut(&id) else { return };
+
         reader.unseat(place);
         reader.top = reader.top.max(attempt.counter);
         let has_reason = reader.attempts.get(&place.1).is_some_and(|old| old.has_reason);
@@ -385,7 +378,7 @@ impl Stream {
 fn copied_fate(theirs: Attempt, own_counter: u64, now_ms: u64) -> Attempt {
     let hold =
         if theirs.death.is_some() { Hold::Dead } else { Hold::Released { ready_ms: now_ms } };
-    let mut copy = Attempt { hold, ..theirs };
+    let mut copy = Attempt { hold, is_move: false, ..theirs };
     if matches!(theirs.hold, Hold::Leased { .. }) && rule_on(Rule::OnlyHoldersEndLeases) {
         // The counter stays below the lease's, so that the holder can settle here as at any replica that
         // missed the grant.
@@ -398,19 +391,15 @@ fn copied_fate(theirs: Attempt, own_counter: u64, now_ms: u64) -> Attempt {
 }
 
 impl Reader {
-    /// How often a message was redriven, and whether it is dead. Of two such pairs the greater one is
-    /// later.
-    fn fate(&self, dot: Dot) -> (u32, bool) {
-        self.attempts
-            .get(&dot)
-            .map_or((0, false), |live| (live.attempt.redrives, live.attempt.death.is_some()))
+    fn fate(&self, dot: Dot) -> Fate {
+        self.attempts.get(&dot).map(|live| live.attempt.fate()).unwrap_or_default()
     }
 
     fn fates(&self) -> Fates {
         let mut fates = Fates::new();
         for (dot, live) in &self.attempts {
-            let fate = (live.attempt.redrives, live.attempt.death.is_some());
-            if fate != (0, false) {
+            let fate = live.attempt.fate();
+            if fate != Fate::default() {
                 fates.entry(fate).or_default().insert(*dot);
             }
         }

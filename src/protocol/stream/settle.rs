@@ -2,7 +2,7 @@
 
 use super::{Place, Stream, push_once};
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, Death, Hold, judge_settle};
+use crate::lease::{Attempt, Death, Hold, Schedule, judge_settle};
 use crate::message::envelope::DeathReason;
 use crate::op::{
     Change, Closes, Reasons, ReleaseOutcome, ReplicaRefusal, SettleAction, SettleItem, SettleOp,
@@ -53,22 +53,9 @@ impl Stream {
         let mut settling =
             Settling { id, now_ms, wall_ms, reasons, is_told, changes: &mut changes };
         for item in &op.items {
-            let told = item.place;
-            // If a later message was sent under the key, the named one is settled. But a consumer whose
-            // lease was granted here means the message that is here, whatever the stamp. Only a message
-            // that was received has a consumer.
-            let is_holders = item.receive_count > 0 && self.was_granted(op.reader, item);
-            let is_over = self.has_successor(told) && !is_holders;
-            if !is_over && self.may_mean_another(op.reader, item) {
-                votes.push(SettleVote::Lacking);
-                continue;
-            }
-            let item = SettleItem { place: self.own_place(told), ..*item };
-            let vote = match is_over {
-                true => judge_settle(None, false, true, &item, now_ms),
-                false => self.judge_item(op.reader, &item, told, now_ms),
-            };
-            if vote == SettleVote::Counted && !is_over && !op.check_only {
+            let item = SettleItem { place: self.own_place(item.place), ..*item };
+            let vote = self.judge_item(op.reader, &item, now_ms);
+            if vote == SettleVote::Counted && !op.check_only {
                 self.carry_out(&item, &mut settling);
             }
             votes.push(vote);
@@ -76,14 +63,7 @@ impl Stream {
         Ok((votes, changes))
     }
 
-    /// `told`: the message's place as the request names it.
-    fn judge_item(
-        &self,
-        id: SubscriptionId,
-        item: &SettleItem,
-        told: Place,
-        now_ms: u64,
-    ) -> SettleVote {
+    fn judge_item(&self, id: SubscriptionId, item: &SettleItem, now_ms: u64) -> SettleVote {
         let dot = item.place.1;
         // Whether it is settled here or was lost with a damaged row cannot be told [R13].
         if self.is_doubted(dot) {
@@ -92,7 +72,7 @@ impl Stream {
         // A queue can record the ack of a message that never came here, in its context. A topic cannot, as
         // its context speaks for every reader; nor can a keyed message be recorded, as it has no identity
         // without its content [F1, F23]. A withdrawal is about a ballot, not a message.
-        if self.is_new(told, now_ms)
+        if !self.is_known(dot)
             && (self.is_topic()
                 || (matches!(dot, Dot::Keyed(_)) && rule_on(Rule::UnseenIsNotSettled)))
             && item.action != SettleAction::Withdraw
@@ -110,22 +90,34 @@ impl Stream {
         {
             return SettleVote::Lost;
         }
-        // What is remembered of an earlier message under the same key does not count.
-        let is_here = |last: &&Attempt| self.own_place(last.place) == last.place;
-        let outlived = || self.readers.get(&id)?.outlived.get(dot).filter(is_here);
-        let last = if settled { outlived() } else { self.attempt(id, dot) };
+        let reader = self.readers.get(&id);
+        let has_moved = || reader.is_some_and(|reader| reader.may_have_moved_after(item));
+        if settled && item.action == SettleAction::Ack && has_moved() {
+            return SettleVote::Lost;
+        }
+        let last = if settled {
+            reader.and_then(|it| it.outlived.get(dot))
+        } else {
+            self.attempt(id, dot)
+        };
         judge_settle(last, open, settled, item, now_ms)
     }
 
     fn carry_out(&mut self, item: &SettleItem, settling: &mut Settling<'_>) {
         match item.action {
             SettleAction::Ack => {
-                let death = self.attempt(settling.id, item.place.1).filter(|it| it.death.is_some());
-                let death = death.copied();
+                // A message that was never delivered has no earlier holder.
+                let is_noted =
+                    |it: &&Attempt| it.death.is_some() || (it.is_move && item.receive_count > 0);
+                let moved = self.attempt(settling.id, item.place.1).filter(is_noted).copied();
                 self.finish(item.place, settling);
-                if let (Some(death), Some(reader)) = (death, self.readers.get_mut(&settling.id)) {
-                    reader.outlived.keep(death, settling.now_ms);
+                if let (Some(moved), Some(reader)) = (moved, self.readers.get_mut(&settling.id)) {
+                    reader.note_moved(moved, settling.now_ms, settling.changes);
                 }
+            }
+            SettleAction::Reschedule { .. } => {
+                let counts = (item.receive_count, item.failure_count);
+                self.overwrite(item, Hold::Released { ready_ms: 0 }, counts, None, settling);
             }
             SettleAction::Remove => self.finish(item.place, settling),
             SettleAction::Extend { duration_ms } | SettleAction::Renew { duration_ms } => {
@@ -161,13 +153,10 @@ impl Stream {
             return;
         }
         reader.unseat(place);
-        if let Some(mark) = mark {
-            reader.ends.remove(&(mark.ends_ms, dot));
+        if let Some(ends_ms) = mark.and_then(|mark| mark.ends_ms(reader.offset)) {
+            reader.ends.remove(&(ends_ms, dot));
         }
         if let Some(live) = reader.attempts.remove(&dot) {
-            if settling.is_told {
-                reader.outlived.keep(live.attempt, settling.now_ms);
-            }
             if live.has_row {
                 settling.changes.push(Change::DeleteAttempt(id, dot));
             }
@@ -175,6 +164,12 @@ impl Stream {
                 settling.changes.push(Change::DeleteReason(id, dot));
             }
             reader.leave_grant(live.grant, settling.changes);
+            if settling.is_told {
+                reader.outlived.keep(live.attempt, settling.now_ms);
+                if live.attempt.may_live_on() {
+                    reader.note_moved(live.attempt, settling.now_ms, settling.changes);
+                }
+            }
         }
         if let Some(next) = reader.leave_group(place, mark.as_ref()) {
             reader.seat(next, None, self.marks.get(&next.1), settling.now_ms);
@@ -281,6 +276,8 @@ impl Stream {
             live.attempt.failure_count = 0;
             live.attempt.redrives += 1;
             live.attempt.redriven_ms = settling.wall_ms;
+            live.attempt.changed_ms = now_ms.cast_signed();
+            live.attempt.is_move = false;
             live.has_row = true;
             settling.changes.push(Change::PutAttempt(id, dot, live.attempt));
             if std::mem::take(&mut live.has_reason) {
@@ -314,19 +311,18 @@ impl Stream {
         let (id, dot) = (settling.id, place.1);
         let last = self.attempt(id, dot).copied();
         let kept = last.filter(|_| matches!(hold, Hold::Leased { .. })).and_then(|it| it.death);
-        let attempt = Attempt {
-            place,
-            counter,
-            requester,
+        let mut attempt = Attempt {
             receive_count,
             failure_count,
-            hold,
             death: death.or(kept),
-            redrives: last.map_or(0, |last| last.redrives),
-            redriven_ms: last.map_or(0, |last| last.redriven_ms),
+            ..Attempt::new(place, requester, counter, hold).following(last.as_ref())
         };
+        if let SettleAction::Reschedule { from_ms, delay_ms } = item.action {
+            attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms });
+        }
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.top = reader.top.max(counter);
+            attempt = reader.dated(attempt, settling.now_ms);
         }
         if last.is_none_or(|last| last.counter != counter) {
             // This replica missed the grant: the attempt begins here with what follows it.

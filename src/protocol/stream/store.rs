@@ -4,8 +4,9 @@ use super::known_keys::Identity;
 use super::reader::Mark;
 use super::{Place, Stream, StreamKind, push_once};
 use crate::crdt::dot::{Dot, Origin};
-use crate::message::envelope::{Envelope, Kept};
+use crate::message::envelope::{Envelope, Header, Kept};
 use crate::op::{Change, Closes, ReplicaRefusal, StoreOp, StoreVote};
+use crate::time::Moment;
 use std::sync::Arc;
 use tertulia_base::ids::{Boot, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -72,12 +73,12 @@ impl Stream {
         keep: bool,
     ) -> Result<(Vec<StoreVote>, Vec<Change>), ReplicaRefusal> {
         self.may_store(op.header.record_version)?;
-        self.dedup_ms = bounds.dedup_ms;
-        self.check(op, bounds, now_ms)?;
+
+        self.check(op, bounds)?;
         let mut changes = Vec::with_capacity(op.envelopes.len() + 1);
         let mut votes = Vec::with_capacity(op.envelopes.len());
         for envelope in &op.envelopes {
-            votes.push(self.keep_message((envelope, &[]), (0, now_ms), keep, &mut changes));
+            votes.push(self.store_one(envelope, now_ms, keep, &mut changes));
         }
         if !op.closed.is_empty() {
             self.context.merge(&op.closed);
@@ -92,7 +93,7 @@ impl Stream {
     }
 
     /// All refusals come before the first change.
-    fn check(&self, op: &StoreOp, bounds: Bounds, now_ms: u64) -> Result<(), ReplicaRefusal> {
+    fn check(&self, op: &StoreOp, bounds: Bounds) -> Result<(), ReplicaRefusal> {
         let (mut keyed, mut bytes) = (0, 0);
         for envelope in &op.envelopes {
             let header = &envelope.header;
@@ -106,11 +107,9 @@ impl Stream {
                 return Err(ReplicaRefusal::Behind);
             }
             self.check_boot(header.dot)?;
-            let key = header.dot.key();
-            let is_known = self.is_known(header.dot);
-            if !is_known || key.is_some_and(|id| self.is_sent_anew(id, header.hlc, now_ms)) {
+            if !self.is_known(header.dot) && self.key_taken(header).is_none() {
                 bytes += envelope.sealed.len() as u64;
-                keyed += usize::from(key.is_some() && !is_known);
+                keyed += usize::from(header.dot.key().is_some());
             }
         }
         if bounds.bytes_max > 0 && bytes > 0 && self.sizes.total() + bytes > bounds.bytes_max {
@@ -141,97 +140,86 @@ impl Stream {
         self.context.highest_boot(node).max(mine)
     }
 
-    /// Stores a message that another replica had before. The window of a keyed one counts from then, so
-    /// that all replicas forget it at about the same time. `open`: the readers that have it open there.
-    pub(super) fn keep_brought(
-        &mut self,
-        (envelope, open): (&Arc<Envelope>, &[SubscriptionId]),
-        received_ms: u64,
-        now_ms: u64,
-        changes: &mut Vec<Change>,
-    ) {
-        let age_ms = now_ms.saturating_sub(received_ms);
-        if self.fill_hole(envelope, (age_ms, now_ms), changes) {
-            return;
-        }
-        // This replica has reported the message as over: the others may have forgotten its key [F1].
-        if let Dot::Keyed(id) = envelope.header.dot
-            && self.is_denied(id, envelope.header.hlc, now_ms)
-        {
-            return;
-        }
-        // A known message was stored here before, unless this is a later one under the same key.
-        if let Dot::Keyed(id) = envelope.header.dot
-            && self
-                .identities
-                .get(id)
-                .is_some_and(|own| !self.is_later(envelope.header.hlc, own.hlc))
-        {
-            return;
-        }
-        let stored = self.keep_message((envelope, open), (age_ms, now_ms), false, changes);
-        if let (StoreVote::Stored, Dot::Keyed(id)) = (stored, envelope.header.dot) {
-            let identity = self.identities.backdate(id, received_ms);
-            changes.extend(identity.map(|identity| Change::PutIdentity(id, identity)));
-        }
+    /// The vote on a send whose key another message occupies [F2].
+    pub(super) fn key_taken(&self, header: &Header) -> Option<StoreVote> {
+        let by = self.rival(header.dot.key()?, header.dedup?)?;
+        let is_same_content = self.identities.get(by)?.content_mac == header.content_mac;
+        Some(StoreVote::KeyTaken { by, is_same_content })
     }
 
-    pub(super) fn keep_message(
+    fn store_one(
         &mut self,
-        (envelope, open): (&Arc<Envelope>, &[SubscriptionId]),
-        (age_ms, now_ms): (u64, u64),
+        envelope: &Arc<Envelope>,
+        now_ms: u64,
         keep: bool,
         changes: &mut Vec<Change>,
     ) -> StoreVote {
-        let header = &envelope.header;
-        let dot = header.dot;
+        let (header, dot) = (&envelope.header, envelope.header.dot);
         // "Known" is no reason to skip a message whose payload is gone [F23].
-        if self.fill_hole(envelope, (age_ms, now_ms), changes) {
+        let sent = Moment::past(header.entered_ms(), now_ms, self.offset);
+        if self.fill_hole(envelope, sent, now_ms, changes) {
             return StoreVote::Stored;
         }
-        if let Dot::Keyed(id) = dot {
-            let is_anew = self.is_sent_anew(id, header.hlc, now_ms);
-            if let Some(known) = self.identities.get(id).filter(|_| !is_anew) {
-                // The name of a copy follows from its original, and so does its content.
-                let is_copy = known.original.is_some();
-                let same = is_copy
-                    || known.content_mac == header.content_mac
-                    || !rule_on(Rule::KeysBindContent);
-                return match same {
-                    true if self.is_before(known, header.hlc, now_ms) => StoreVote::Earlier,
-                    true => StoreVote::Known,
-                    false => StoreVote::OtherContent,
-                };
+        if self.is_known(dot) {
+            let Dot::Minted { node, boot, .. } = dot else { return StoreVote::Known };
+            return StoreVote::KnownUpTo(self.context.high(node, boot));
+        }
+        self.key_taken(header).unwrap_or_else(|| {
+            let entered = Moment::now(header.entered_ms(), now_ms);
+            self.keep_message((envelope, &[]), (entered, now_ms), keep, changes);
+            StoreVote::Stored
+        })
+    }
+
+    /// Stores a message that another replica had before, if it is new here. `open`: the readers that have it open
+    /// there. Returns whether it was new.
+    pub(super) fn keep_brought(
+        &mut self,
+        (envelope, open): (&Arc<Envelope>, &[SubscriptionId]),
+        retained_from_ms: u64,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> bool {
+        let header = &envelope.header;
+        let entered = Moment::copied(header.entered_ms(), retained_from_ms, now_ms, self.offset);
+        if self.is_ahead(envelope)
+            || self.fill_hole(envelope, entered, now_ms, changes)
+            || self.is_known(header.dot)
+        {
+            return false;
+        }
+        if let Dot::Keyed(id) = header.dot {
+            // This replica has reported the message as over: the others may have forgotten it [F1].
+            let is_denied = self.denied.contains(id, now_ms);
+            if is_denied || header.dedup.is_some_and(|it| !self.admit(id, it, now_ms, changes)) {
+                return false;
             }
-            let (content_mac, hlc) = (header.content_mac, header.hlc);
-            let original = envelope.original.clone();
-            let identity = Identity {
-                content_mac,
-                hlc,
-                received_ms: now_ms,
-                original,
-                matched: header.matched.len(),
-            };
-            let before = self.identities.get(id).map_or(hlc, |it| it.hlc);
-            self.sweep_before((before, dot), changes);
-            self.identities.remove(id);
-            self.identities.insert(id, identity.clone());
-            changes.push(Change::PutIdentity(id, identity));
+        }
+
+        self.keep_message((envelope, open), (entered, now_ms), false, changes);
+        true
+    }
+
+    /// Stores a message that is new here.
+    fn keep_message(
+        &mut self,
+        (envelope, open): (&Arc<Envelope>, &[SubscriptionId]),
+        (entered, now_ms): (Moment, u64),
+        keep: bool,
+        changes: &mut Vec<Change>,
+    ) {
+        if let Dot::Keyed(id) = envelope.header.dot {
+            self.put_identity(id, Identity::of(id, envelope), changes);
         } else {
-            if !self.context.insert(dot) {
-                let Dot::Minted { node, boot, .. } = dot else { return StoreVote::Known };
-                return StoreVote::KnownUpTo(self.context.high(node, boot));
-            }
+            self.context.insert(envelope.header.dot);
             push_once(changes, Change::PutMeta);
         }
-        let received_ms = now_ms.saturating_sub(age_ms);
-        let kept = Kept { received_ms, envelope: envelope.clone() };
+        let kept = Kept { received_ms: entered.service_ms, envelope: envelope.clone() };
         let wanted = self.wanted_by(envelope, open);
         // A message that no reader wants is settled at once: only its name is remembered.
         if !wanted.is_empty() {
-            self.keep_for(&wanted, kept, (age_ms, now_ms), keep, changes);
+            self.keep_for(&wanted, kept, now_ms, keep, changes);
         }
-        StoreVote::Stored
     }
 
     /// The readers that get a message: those whose filters it matched and, if another replica sends it,
@@ -252,7 +240,7 @@ impl Stream {
         &mut self,
         wanted: &[SubscriptionId],
         kept: Kept,
-        (age_ms, now_ms): (u64, u64),
+        now_ms: u64,
         keep: bool,
         changes: &mut Vec<Change>,
     ) {
@@ -261,19 +249,13 @@ impl Stream {
         let row = kept.to_bytes();
         let bytes = row.len();
         // A message that repair brings late was counted by the replica that dispatched meanwhile.
-        let is_new = age_ms < 1_000;
+        let is_new = kept.age_ms(now_ms) == 0;
         let is_plain = header.delay_ms == 0 && header.ttl_ms == 0 && header.group.is_none();
         let mark = (!is_plain).then(|| Mark {
             hlc: header.hlc,
-            ready_ms: match header.delay_ms {
-                0 => 0,
-                delay_ms => (now_ms + delay_ms).saturating_sub(sure_ms(age_ms)),
-            },
-            // At least 1, even if it is over: 0 means that the message has no time to live.
-            ends_ms: match header.ttl_ms {
-                0 => 0,
-                ttl_ms => (now_ms + ttl_ms).saturating_sub(age_ms).max(1),
-            },
+            entered: kept.entered(),
+            delay_ms: header.delay_ms,
+            ttl_ms: header.ttl_ms,
             group: header.group,
         });
         self.sizes.insert(place.1, bytes);
@@ -292,19 +274,11 @@ impl Stream {
                 None => reader.window.push(place, payload),
                 Some(mark) => {
                     reader.join_group(place, mark);
-                    if mark.ends_ms != 0 {
-                        reader.ends.insert((mark.ends_ms, place.1));
-                    }
+                    reader.watch_ttl(place.1, mark);
                     reader.seat(place, payload, Some(mark), now_ms);
                 }
             }
         }
         changes.push(Change::PutMessage(place, row));
     }
-}
-
-/// How much of an age that another replica reports has certainly passed, in ms: that replica's clock may
-/// run fast, and a delayed message may come late but not early [F11].
-fn sure_ms(age_ms: u64) -> u64 {
-    (age_ms - age_ms / 50).saturating_sub(1_000)
 }

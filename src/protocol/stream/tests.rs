@@ -365,19 +365,24 @@ fn the_rows_of_leases_have_golden_bytes() {
         death: None,
         redrives: 9,
         redriven_ms: 10,
+        schedule: Some(crate::lease::Schedule { fence: 11, from_ms: 12, delay_ms: 13 }),
+        changed_ms: -1,
+        is_move: true,
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);
-    bytes.extend([6, 7, 0, 8, 0, 9, 10]);
+    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 1, 1]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
     let (attempts, displaced) = (vec![attempt], vec![attempt]);
     let row = GrantRow { counter: 4, holder: "b".into(), attempts, displaced };
     let golden = [&[4, 1, b'b', 1], &bytes[..], &[1], &bytes[..]].concat();
     assert_eq!(postcard::to_stdvec(&row).unwrap(), golden);
     assert_eq!(postcard::to_stdvec(&StreamMeta::default()).unwrap(), [0, 0, 0]);
-    assert_eq!(postcard::to_stdvec(&ReaderMeta::default()).unwrap(), [0, 0, 0]);
-    let mark = Mark { hlc: place.0, ready_ms: 1, ends_ms: 2, group: Some(GroupHash([3; 16])) };
-    let bytes = [&[1, 2, 1, 1, 2, 1], &[3; 16][..]].concat();
+    assert_eq!(postcard::to_stdvec(&ReaderMeta::default()).unwrap(), [0, 0, 0, 0]);
+    let entered = crate::time::Moment::now(4, 5);
+    let mark =
+        Mark { hlc: place.0, entered, delay_ms: 1, ttl_ms: 2, group: Some(GroupHash([3; 16])) };
+    let bytes = [&[1, 2, 1, 4, 10, 1, 2, 1], &[3; 16][..]].concat();
     assert_eq!(postcard::to_stdvec(&mark).unwrap(), bytes);
 }
 

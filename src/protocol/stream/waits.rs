@@ -19,6 +19,10 @@ impl Waits {
         self.of.contains_key(&dot)
     }
 
+    pub(super) fn dots(&self) -> Vec<Dot> {
+        self.of.keys().copied().collect()
+    }
+
     pub(super) fn first_ms(&self) -> Option<u64> {
         self.by_time.first().map(|(at, _)| *at)
     }

@@ -87,14 +87,16 @@ impl Maintenance {
             let stream = &stream.anew();
             let (mut places, next) = self.operations.places(stream, reader, after, limit).await?;
             // What is leased cannot be won now, and old dead letters say nothing of the messages behind them.
-            let retention = (reader, retention_ms);
+
             replica.decide(&cell, reader, |state, now_ms| {
                 places.retain(|at| {
                     state.standing(reader, *at, now_ms) != Standing::Leased
-                        && !replica.is_spared(state, retention, at.1)
+                        && state
+                            .retained_until_ms(reader, at.1, retention_ms)
+                            .is_none_or(|until_ms| until_ms <= now_ms)
                 });
             });
-            let (over, read) = self.over(stream, &places, retention_ms).await;
+            let (over, read) = self.over((stream, &cell), &places, (reader, retention_ms)).await;
             // A single message may end late because it was delayed. When a whole chunk is young, so is the
             // rest.
             if over.is_empty() && !places.is_empty() && limit == CHUNK {
@@ -115,15 +117,14 @@ impl Maintenance {
     /// Those of some messages that are over, and how many could be read.
     async fn over(
         &self,
-        stream: &StreamRef,
+        (stream, cell): (&StreamRef, &StreamCell),
         places: &[Place],
-        retention_ms: u64,
+        retention: (SubscriptionId, u64),
     ) -> (Vec<Place>, usize) {
         let found = self.operations.read(stream, places.to_vec(), RECEIVE_BYTES_MAX).await;
-        let now_ms = self.replica.service().now_ms();
         let is_over = |(place, found): (&Place, crate::operations::payloads::Payload)| match found {
             crate::operations::payloads::Payload::Here(kept) => {
-                (kept.ends_ms(retention_ms) <= now_ms).then_some(*place)
+                self.replica.has_expired(cell, retention, &kept).then_some(*place)
             }
             _ => None,
         };
@@ -210,8 +211,10 @@ impl Maintenance {
             self.coordinator.touch(stream).await;
         }
         let now_ms = self.replica.service().now_ms();
-        let age_ms = |kept: Kept| now_ms.saturating_sub(kept.received_ms);
-        let has_ended = |kept: &Kept| kept.ends_ms(retention_ms) <= now_ms;
-        Ok(kept.is_some_and(|kept| has_ended(&kept) || age_ms(kept) >= retention_ms))
+        let has_ended = |kept: Kept| {
+            let ttl_ms = Some(kept.envelope.header.ttl_ms).filter(|ms| *ms > 0);
+            kept.age_ms(now_ms) >= retention_ms.min(ttl_ms.unwrap_or(u64::MAX))
+        };
+        Ok(kept.is_some_and(has_ended))
     }
 }

@@ -10,7 +10,7 @@ use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId};
-use tertulia_base::limits::RETIRE_PERIOD;
+use tertulia_base::limits::{OPERATION_TIME, RETIRE_PERIOD};
 use tertulia_base::roster::Worker;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
@@ -19,6 +19,9 @@ use tertulia_store::WriteClass;
 const CHUNK: usize = 2_048;
 /// Keyed messages of one stream that are looked at in a row, before the next stream has its turn.
 const IN_A_ROW: usize = 100 * CHUNK;
+/// How long a message is remembered after its window. A retry from the window's last moment may be on its way for
+/// that long, and would store the message again at a replica that had forgotten it.
+const GRACE_MS: u64 = (OPERATION_TIME.as_secs() + 1) * 1_000;
 
 impl Maintenance {
     /// Worker: forgets keyed messages that are over. Runs for ever.
@@ -46,7 +49,8 @@ impl Maintenance {
 
     async fn retire_keyed_of(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
         // One walk: there may be many that are open still.
-        let ids = self.replica.look(cell, |state, now_ms| state.retirable(now_ms, IN_A_ROW));
+        let ids =
+            self.replica.look(cell, |state, now_ms| state.retirable(now_ms, GRACE_MS, IN_A_ROW));
         for some in ids.chunks(CHUNK) {
             if self.retire_some(stream, cell, some).await.is_none() {
                 return;
@@ -135,11 +139,11 @@ impl Maintenance {
         ids: &[KeyedId],
     ) -> Option<()> {
         let replica = &self.replica;
-        let asked = replica.look(cell, |state, _| state.keyed_places(ids));
+        let asked = replica.look(cell, |state, _| state.windows(ids));
         let request = RepairRequest::AreOver(stream.generation, asked.clone());
         let are_over = self.do_all_say(stream, request, asked.len()).await?;
         let over = asked.into_iter().zip(are_over).filter(|(_, is_over)| *is_over);
-        let ids: Vec<KeyedId> = over.filter_map(|((_, dot), _)| dot.key()).collect();
+        let ids: Vec<KeyedId> = over.map(|((id, _), _)| id).collect();
         let admission = replica.admit(WriteClass::Reserve, ids.len() * ROW_BYTES).ok()?;
         let ticket = replica.look(cell, |state, now_ms| {
             let changes = state.retire(&ids, now_ms);

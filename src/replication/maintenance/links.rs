@@ -11,8 +11,9 @@ use crate::operations::send::Stored;
 use crate::operations::settle::Settled;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::clock::Clock;
 use tertulia_base::ids::{LinkId, SubscriptionId};
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
@@ -20,12 +21,13 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::lease::Death;
 use tertulia_protocol::message::envelope::{
-    Content, Died, Envelope, Header, Kept, Original, Reason,
+    Content, Died, Envelope, GroupHash, Header, Kept, Original, Reason,
 };
 use tertulia_protocol::op::{
     Purpose, ReplicaRefusal, Request, SettleAction, SettleItem, StoreOp, StoreVote,
 };
 use tertulia_protocol::stream::{Place, Standing};
+use tokio::time::Instant;
 
 /// A one-way connection from a reader of one stream into another stream.
 #[derive(Clone)]
@@ -66,8 +68,8 @@ struct LinkCopy {
 }
 
 impl Maintenance {
-    /// Forwards messages that were left behind, like [`Maintenance::forward`]. Skips a keyed one if a
-    /// majority has another content under its key: only that content is copied.
+    /// Forwards messages that were left behind, like [`Maintenance::forward`]. Skips a keyed one until a majority
+    /// holds it: it may yet lose its key to another message.
     ///
     /// # Errors
     /// As [`Maintenance::forward`].
@@ -78,9 +80,8 @@ impl Maintenance {
     ) -> Result<usize, ReplicaRefusal> {
         let keyed: Vec<KeyedId> = places.iter().filter_map(|(_, dot)| dot.key()).collect();
         if !keyed.is_empty() {
-            let cell = self.replica.cell(link.source.generation).await?;
-            let standing = self.repairer.standing_contents(&link.source, &cell, &keyed).await;
-            places.retain(|(_, dot)| dot.key().is_none_or(|key| standing.contains(&key)));
+            let won = self.repairer.held_by_majority(&link.source, &keyed).await;
+            places.retain(|(_, dot)| dot.key().is_none_or(|key| won.contains(&key)));
         }
         if places.is_empty() { Ok(0) } else { self.forward(link, places).await }
     }
@@ -98,19 +99,7 @@ impl Maintenance {
         places: Vec<Place>,
     ) -> Result<usize, ReplicaRefusal> {
         let cell = self.replica.cell(link.source.generation).await?;
-        let free: Vec<(Place, Option<Death>)> =
-            self.replica.decide(&cell, link.reader, |state, now_ms| {
-                let fits = |place: &Place| {
-                    let standing = state.standing(link.reader, *place, now_ms);
-                    let wanted = match link.tells {
-                        Tells::Topic(_) => Standing::Ready,
-                        Tells::Death(_) => Standing::Dead,
-                    };
-                    let death = state.attempt(link.reader, place.1).and_then(|a| a.death);
-                    (standing == wanted).then_some((*place, death))
-                };
-                places.iter().filter_map(fits).collect()
-            });
+        let free = self.free(link, &cell, &places).await?;
         let places: Vec<Place> = free.iter().map(|(place, _)| *place).collect();
         let reasons = match link.tells {
             Tells::Death(_) => {
@@ -120,7 +109,7 @@ impl Maintenance {
             Tells::Topic(_) => vec![None; places.len()],
         };
         let mut left: Vec<_> = free.into_iter().zip(reasons).collect();
-        let (mut moved, mut result) = (0, Ok(()));
+        let (mut moved, mut result, mut held_groups) = (0, Ok(()), BTreeSet::new());
         while !left.is_empty() && result.is_ok() {
             let places = left.iter().map(|((place, _), _)| *place).collect();
             // As much as fits into memory at once.
@@ -130,11 +119,17 @@ impl Maintenance {
                 break;
             }
             let later = left.split_off(found.len());
-            let copies = self.copies(link, &cell, left.into_iter().zip(found));
+            let copies = self.copies(link, &cell, left.into_iter().zip(found), &mut held_groups);
+            let count = copies.len();
             if !copies.is_empty() {
                 match self.move_copies(link, copies).await {
-                    Ok(more) => moved += more,
-                    // What comes later must not overtake the rest.
+                    Ok(more) => {
+                        moved += more;
+                        // What comes later must not overtake the rest.
+                        if more < count && matches!(link.tells, Tells::Topic(_)) {
+                            break;
+                        }
+                    }
                     Err(why) => result = Err(why),
                 }
             }
@@ -146,29 +141,70 @@ impl Maintenance {
         result.map(|()| moved)
     }
 
-    /// The copies of what was read.
+    /// Those of some messages that a link may move now, in order, each with its death if it is dead.
+    async fn free(
+        &self,
+        link: &Link,
+        cell: &Arc<StreamCell>,
+        places: &[Place],
+    ) -> Result<Vec<(Place, Option<Death>)>, ReplicaRefusal> {
+        let (replica, reader) = (&self.replica, link.reader);
+        if matches!(link.tells, Tells::Death(_)) {
+            return Ok(replica.decide(cell, reader, |state, now_ms| {
+                let dead = places
+                    .iter()
+                    .filter(|at| state.standing(reader, **at, now_ms) == Standing::Dead);
+                dead.map(|at| (*at, state.attempt(reader, at.1).and_then(|it| it.death))).collect()
+            }));
+        }
+        // This replica may have missed an older message of a group [F25].
+        let is_ordered =
+            replica.decide(cell, reader, |state, _| state.is_any_ordered(reader, places));
+        if is_ordered && !self.repairer.confirm(&link.source, Instant::now()).await {
+            return Err(ReplicaRefusal::Behind);
+        }
+        let going =
+            replica.decide(cell, reader, |state, now_ms| state.forwardable(reader, places, now_ms));
+        Ok(going.into_iter().map(|place| (place, None)).collect())
+    }
+
+    /// The copies of what was read. `held_groups`: the groups of which a message stays, so that later ones stay too.
     fn copies(
         &self,
         link: &Link,
         cell: &StreamCell,
         read: impl Iterator<Item = (((Place, Option<Death>), Option<Reason>), Payload)>,
+        held_groups: &mut BTreeSet<GroupHash>,
     ) -> Vec<LinkCopy> {
         let (mut copies, mut is_circle) = (Vec::new(), false);
         for (((place, death), reason), found) in read {
-            let kept = match found {
-                Payload::Here(kept) => Some(kept),
-                Payload::Nothing => None,
-                Payload::Later => continue,
+            let group = cell.decide(|state| state.mark(place.1).and_then(|mark| mark.group));
+            let is_held = group.is_some_and(|group| held_groups.contains(&group));
+            let opened = match found {
+                Payload::Here(kept) if !is_held => {
+                    Some(link.source.open(&kept.envelope).map(|it| (it, kept)))
+                }
+                Payload::Nothing => Some(None),
+                Payload::Here(_) | Payload::Later => None,
             };
-            let opened = kept.and_then(|it| Some((link.source.open(&it.envelope)?, it)));
+            let count = copies.len();
             match opened {
-                Some(opened) => match self.copy(link, place, opened, (death, reason)) {
-                    Some(copy) => copies.push(copy),
-                    None => is_circle = true,
-                },
+                Some(Some(opened)) => {
+                    copies.extend(self.copy(link, place, opened, (death, reason)));
+                    is_circle |= copies.len() == count;
+                }
                 // Perhaps only this link reads the message: if the hole were not noted, it would never be
                 // repaired.
-                None => self.replica.note_hole(cell, place),
+                Some(None) => self.replica.note_hole(cell, place),
+                None => {}
+            }
+            if copies.len() == count
+                && cell.decide(|state| {
+                    state.is_any_ordered(link.reader, &[place])
+                        && state.is_open(link.reader, place.1)
+                })
+            {
+                held_groups.extend(group);
             }
         }
         if is_circle {
@@ -210,12 +246,15 @@ impl Maintenance {
             let left = &copies[stored.len()..];
             let some = &left[..at_once.min(left.len())];
             let told = self.store_copies_together(link, some).await;
-            if !told.iter().all(is_refused) {
+            if told.iter().all(|it| matches!(it, Stored::Done { .. })) {
                 stored.extend(told);
+            } else if !told.iter().all(is_refused) {
+                // What comes later must not overtake it.
+                stored.extend(told);
+                stored.resize(copies.len(), Stored::NotStored(ReplicaRefusal::Overloaded));
             } else if some.len() > 1 && !link.target.deadline.left().is_zero() {
                 at_once = some.len() / 2;
             } else {
-                // What comes later must not overtake it.
                 stored.extend(left.iter().map(|_| told[0].clone()));
             }
         }
@@ -309,12 +348,16 @@ impl Maintenance {
         } else {
             LinkId(self.coordinator.rng().bytes())
         };
-        let dot = source.dot.copied_by(route, hop, &source.content_mac);
+        let dot = source.dot.copied_by(route, hop);
+        let is_dead_letter = matches!(link.tells, Tells::Death(_));
         // Only a keyed copy names its original: the dot of a numbered one tells it.
         let original = dot.key().map(|_| {
             let (stream, reader) = (link.source.generation, link.reader);
-            Arc::new(Original { stream, reader, dot: source.dot })
+            Arc::new(Original { stream, reader, dot: source.dot, is_dead_letter })
         });
+        let now_ms = self.coordinator.clock().wall_ms();
+        let ttl_ms =
+            source.ttl_ms.saturating_sub(now_ms.saturating_sub(source.entered_ms())).max(1);
         let header = Header {
             dot,
             content_mac: same,
@@ -322,7 +365,9 @@ impl Maintenance {
             // It waited in the source; here it is due.
             delay_ms: 0,
             // A time to live ends with the message's death [R35].
-            ttl_ms: if matches!(link.tells, Tells::Death(_)) { 0 } else { source.ttl_ms },
+            ttl_ms: if is_dead_letter || source.ttl_ms == 0 { 0 } else { ttl_ms },
+            waited_ms: now_ms.saturating_sub(source.sent_ms),
+            dedup: None,
             hop,
             set_version: 0,
             matched: Vec::new(),
@@ -352,9 +397,8 @@ impl Maintenance {
         loop {
             let (places, next) =
                 self.operations.places(&link.source, link.reader, after, max).await?;
-            let ready: Vec<Place> = replica.decide(&cell, link.reader, |state, now_ms| {
-                let free = |p: &Place| state.standing(link.reader, *p, now_ms) == Standing::Ready;
-                places.into_iter().filter(free).collect()
+            let ready = replica.decide(&cell, link.reader, |state, now_ms| {
+                state.forwardable(link.reader, &places, now_ms)
             });
             if !ready.is_empty() || next.is_none() {
                 return Ok((ready, next));

@@ -64,6 +64,10 @@ impl Maintenance {
                     cell.note_left_over();
                 }
                 cell.remind();
+                // A step of the cluster clock may have made delayed messages due.
+                if let Some(at_ms) = replica.look(&cell, |stream, _| stream.next_wake_ms()) {
+                    replica.lapses().watch(&cell, at_ms);
+                }
                 if tidied < TIDY_MAX && self.tidy_lives(&cell).await {
                     tidied += 1;
                 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::seams::blocking;
-use tertulia_protocol::lease::{Death, Hold};
+use tertulia_protocol::lease::{Attempt, Death, Hold};
 use tertulia_protocol::message::envelope::{Content, Header, Kept, Reason};
 use tertulia_protocol::op::{ReplicaRefusal, SettleItem};
 use tertulia_protocol::stream::{MessageId, Place, Standing};
@@ -56,6 +56,8 @@ pub struct Totals {
 pub struct Browse {
     /// Only those in this state.
     pub state: Option<Standing>,
+    /// Only those that may be dead letters of other queues.
+    pub only_dead_letters: bool,
     /// Only those behind this place.
     pub after: Option<Place>,
     /// Messages at most.
@@ -135,7 +137,7 @@ fn facts(cell: &StreamCell, reader: SubscriptionId, places: &[Place], now_ms: u6
                 due_ms: (standing == Standing::Delayed).then(|| state.due_ms(reader, dot)),
                 held_by,
                 death: attempt.and_then(|a| a.death),
-                has_died: attempt.is_some_and(|a| a.retained_since_ms().is_some()),
+                has_died: attempt.is_some_and(Attempt::has_died),
             }
         };
         places.iter().map(of).collect()
@@ -143,7 +145,7 @@ fn facts(cell: &StreamCell, reader: SubscriptionId, places: &[Place], now_ms: u6
 }
 
 impl Facts {
-    fn seen(self, kept: &Kept, content: Content, now_ms: u64, retention_ms: u64) -> Seen {
+    fn seen(self, kept: &Kept, content: Content, now_ms: u64, expires_ms: u64) -> Seen {
         Seen {
             place: self.place,
             standing: self.standing,
@@ -157,7 +159,7 @@ impl Facts {
             death: self.death,
             has_died: self.has_died,
             detail: None,
-            expires_in_ms: kept.ends_ms(retention_ms).saturating_sub(now_ms),
+            expires_in_ms: expires_ms.saturating_sub(now_ms),
         }
     }
 
@@ -190,7 +192,7 @@ impl Operations {
             let first = self.places(stream, reader, None, 1).await?.0.first().copied();
             let kept = self.read(stream, first.into_iter().collect(), 1).await.pop();
             if let Some(Payload::Here(kept)) = kept {
-                oldest_age_ms = replica.service().now_ms().saturating_sub(kept.received_ms);
+                oldest_age_ms = kept.age_ms(replica.service().now_ms());
             }
         }
         Ok(Stats {
@@ -288,10 +290,11 @@ impl Operations {
         Ok(cell.decide(|state| ids.iter().filter_map(|id| state.place_of(*id)).collect()))
     }
 
-    /// Looks at a reader's messages in dispatch order. Nothing changes.
+    /// Looks at a reader's messages in dispatch order. The page leaves out none that was acknowledged before the
+    /// call [F27]. Nothing changes.
     ///
     /// # Errors
-    /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
+    /// [`ReplicaRefusal`], when the stream is gone or cannot be read, or too few replicas respond.
     pub async fn browse(
         &self,
         stream: &StreamRef,
@@ -307,16 +310,41 @@ impl Operations {
                 _ => Err(ReplicaRefusal::Overloaded),
             };
         }
+        let cell = self.replica.cell(stream.generation).await?;
+        // The first try may find damaged messages, which the second one copies from the other replicas.
+        for _ in 0..2 {
+            if !self.repairer.confirm(stream, tokio::time::Instant::now()).await {
+                return Err(ReplicaRefusal::Behind);
+            }
+            match self.page((stream, &cell), reader, browse, retention_ms).await {
+                Err(ReplicaRefusal::Behind) => {}
+                page => return page,
+            }
+        }
+        Err(ReplicaRefusal::Behind)
+    }
+
+    /// A page of this replica's messages. Fails with [`ReplicaRefusal::Behind`] if one of them is damaged.
+    async fn page(
+        &self,
+        (stream, cell): (&StreamRef, &Arc<StreamCell>),
+        reader: SubscriptionId,
+        browse: Browse,
+        retention_ms: u64,
+    ) -> Result<Browsed, ReplicaRefusal> {
         let replica = &self.replica;
-        let cell = replica.cell(stream.generation).await?;
-        replica.decide(&cell, reader, |_, _| ());
+        let is_all = !browse.only_dead_letters;
+        if !replica.decide(cell, reader, |state, _| is_all || state.may_have_dead_letters(reader)) {
+            return Ok(Browsed::default());
+        }
         let mut after = browse.after;
         let mut found: Vec<Facts> = Vec::new();
         let mut is_end = false;
         for _ in 0..STRIDES_MAX {
             let (places, next) = self.places(stream, reader, after, STRIDE).await?;
             let now_ms = replica.service().now_ms();
-            let all = facts(&cell, reader, &places, now_ms);
+            let mut all = facts(cell, reader, &places, now_ms);
+            cell.decide(|state| all.retain(|it| is_all || state.may_be_dead_letter(it.place.1)));
             is_end = next.is_none();
             after = places.last().copied().or(after);
             found.extend(all.into_iter().filter(|facts| facts.is(browse.state)));
@@ -328,9 +356,10 @@ impl Operations {
             found.truncate(browse.limit);
             (after, is_end) = (found.last().map(|facts| facts.place), false);
         }
-        let opening = self.open_seen((stream, &cell), found, browse, retention_ms, (after, is_end));
+        let opening =
+            self.open_seen((stream, cell), found, browse, (reader, retention_ms), (after, is_end));
         let mut browsed = opening.await?;
-        self.add_reasons(&cell, stream, reader, &mut browsed.items).await;
+        self.add_reasons(cell, stream, reader, &mut browsed.items).await;
         Ok(browsed)
     }
 
@@ -339,7 +368,7 @@ impl Operations {
         (stream, cell): (&StreamRef, &StreamCell),
         found: Vec<Facts>,
         browse: Browse,
-        retention_ms: u64,
+        (reader, retention_ms): (SubscriptionId, u64),
         (after, is_end): (Option<Place>, bool),
     ) -> Result<Browsed, ReplicaRefusal> {
         let places: Vec<Place> = found.iter().map(|facts| facts.place).collect();
@@ -348,25 +377,35 @@ impl Operations {
         let now_ms = self.replica.service().now_ms();
         let mut browsed = Browsed { items: Vec::new(), next: after.filter(|_| !is_end) };
         let mut last = browse.after;
+        let mut has_holes = false;
         for facts in found {
             let place = facts.place;
-            match read.next() {
-                Some(Payload::Here(kept)) => match stream.open(&kept.envelope) {
-                    Some(content) => {
-                        browsed.items.push(facts.seen(&kept, content, now_ms, retention_ms));
-                    }
-                    None => self.replica.note_hole(cell, place),
-                },
-                Some(Payload::Nothing) => self.replica.note_hole(cell, place),
+            let opened = match read.next() {
+                Some(Payload::Here(kept)) => {
+                    stream.open(&kept.envelope).map(|content| (kept, content))
+                }
+                Some(Payload::Nothing) => None,
                 // There is enough already: the next page begins here.
                 Some(Payload::Later) | None => {
                     browsed.next = last;
                     break;
                 }
+            };
+            if let Some((kept, content)) = opened {
+                let expires_ms = cell.decide(|state| state.expires_ms(reader, &kept, retention_ms));
+                browsed.items.push(facts.seen(&kept, content, now_ms, expires_ms));
+            } else {
+                self.replica.note_hole(cell, place);
+                has_holes |= cell.decide(|state| state.is_hole(place));
             }
             last = Some(place);
         }
-        Ok(browsed)
+        // The only replica lists what is intact, and reports the rest in its health.
+        if has_holes && stream.view.replicas().len() > 1 {
+            Err(ReplicaRefusal::Behind)
+        } else {
+            Ok(browsed)
+        }
     }
 
     /// Looks at one message; `None` when it is not there (any more).
@@ -407,7 +446,8 @@ impl Operations {
             let is_open = replica.decide(&cell, reader, |state, _| state.is_open(reader, place.1));
             return if is_open { Err(ReplicaRefusal::Behind) } else { Ok(None) };
         };
-        let mut seen = vec![facts.seen(&kept, content, now_ms, retention_ms)];
+        let expires_ms = cell.decide(|state| state.expires_ms(reader, &kept, retention_ms));
+        let mut seen = vec![facts.seen(&kept, content, now_ms, expires_ms)];
         self.add_reasons(&cell, stream, reader, &mut seen).await;
         Ok(seen.pop())
     }

@@ -89,7 +89,7 @@ impl Gathered for GatheredSend {
     type Outcome = Vec<Stored>;
 
     fn lane(&self) -> Self::Lane {
-        (self.stream.generation, self.messages.iter().any(|message| message.named.is_some()))
+        (self.stream.generation, self.messages.iter().any(|message| message.dedup.is_some()))
     }
 
     fn stream(&mut self) -> &mut StreamRef {

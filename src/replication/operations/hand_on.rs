@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::NodeId;
+use tertulia_base::limits::OPERATION_TIME;
 use tertulia_protocol::op::ReplicaRefusal;
 
 impl Operations {
@@ -49,24 +50,30 @@ impl Operations {
         Err(ReplicaRefusal::Overloaded)
     }
 
-    /// Has the first of `nodes` that is able to do so run a send.
+    /// Has the first of `nodes` that is able to do so run a send. If all messages have keys, and their
+    /// deduplication window outlasts the operation, a node that does not respond is followed by the next one, and
+    /// `may_be_stored` is set.
     ///
     /// # Errors
-    /// None of them was able, and nothing is stored: another replica may run the send.
+    /// None of them was able: another replica may run the send.
     pub(crate) async fn hand_on_store(
         &self,
         nodes: Vec<NodeId>,
         stream: &StreamRef,
-        sender: &Sender,
-        messages: &[Outgoing],
+        (sender, messages): (&Sender, &[Outgoing]),
         all_copies: bool,
+        may_be_stored: &mut bool,
     ) -> Result<Vec<Stored>, ReplicaRefusal> {
         let all = |stored: Stored| Ok(vec![stored; messages.len()]);
+        let window_ms = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.dedup_ms);
+        let is_repeatable = messages.iter().all(Outgoing::has_key)
+            && Duration::from_millis(window_ms) >= 2 * OPERATION_TIME;
+        let time = if is_repeatable && !all_copies { DISPATCH_TIME } else { Duration::MAX };
         let mut refusal = ReplicaRefusal::Overloaded;
         for node in nodes {
             let operation =
                 Forwarded::Store(stream.target(), sender.clone(), messages.to_vec(), all_copies);
-            match self.hand_on(node, operation, stream.deadline.left()).await {
+            match self.hand_on(node, operation, stream.deadline.left().min(time)).await {
                 Ok(Forwardee::Stored(mut stored)) if stored.len() == messages.len() => {
                     // The node that ran it has a copy. This one has one only if the Store reaches it.
                     for stored in &mut stored {
@@ -82,6 +89,7 @@ impl Operations {
                 }
                 Ok(Forwardee::Refused(ReplicaRefusal::Behind)) | Err(CallError::NotAsked) => {}
                 Ok(Forwardee::Refused(refusal)) => return all(Stored::NotStored(refusal)),
+                Err(CallError::Lost) if is_repeatable => *may_be_stored = true,
                 Ok(_) | Err(CallError::Lost) => return all(Stored::Unknown),
             }
         }

@@ -9,6 +9,7 @@ mod gathering;
 pub(super) mod hand_back;
 mod hand_on;
 pub(super) mod keyed_receive;
+pub mod moves;
 pub(super) mod payloads;
 pub mod purge;
 pub mod receive;

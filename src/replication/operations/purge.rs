@@ -7,13 +7,13 @@ use crate::quorum::coordinator::{BEHIND_PAUSE, StreamRef};
 use crate::quorum::routing::Route;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{
     Answer, ReplicaRefusal, Request, SettleAction, SettleItem, SubscriptionOp,
 };
 use tertulia_protocol::quorum::Tally;
-use tertulia_protocol::stream::{MessageId, Place, PurgeScope};
+use tertulia_protocol::stream::{MessageId, Place};
 
 /// What a redrive did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,16 +52,6 @@ impl Operations {
             Ok(None) => return Settled::Done,
             Err(refusal) => return Settled::Refused(refusal),
         };
-        self.remove_at(stream, reader, place).await
-    }
-
-    /// Removes the message at a place, even if it is leased [R32].
-    pub async fn remove_at(
-        self: &Arc<Self>,
-        stream: &StreamRef,
-        reader: SubscriptionId,
-        place: Place,
-    ) -> Settled {
         self.settle_by_name(stream, reader, place, SettleAction::Remove).await
     }
 
@@ -82,7 +72,7 @@ impl Operations {
         place: Place,
         action: SettleAction,
     ) -> Settled {
-        let items = vec![item(by_name(place), action)];
+        let items = vec![item(place, action)];
         self.settle(stream, reader, items, false).await.pop().unwrap_or(Settled::Unknown)
     }
 
@@ -109,7 +99,10 @@ impl Operations {
                 Some(ReplicaRefusal::Behind) if stream.deadline.left() > BEHIND_PAUSE => {
                     tokio::time::sleep(BEHIND_PAUSE).await;
                     let now = self.seen(stream).await.ok_or(ReplicaRefusal::Overloaded)?;
-                    seen = seen.renewed(now);
+                    // Without keyed messages that were settled and forgotten meanwhile [F1].
+                    let remembered = seen.intersection(&now);
+                    seen = seen.numbered();
+                    seen.merge(&remembered);
                 }
                 Some(refusal) if tally.refused() => return Err(refusal),
                 _ => return Ok(None),
@@ -118,8 +111,8 @@ impl Operations {
     }
 
     /// The union of the contexts of a majority.
-    async fn seen(&self, stream: &StreamRef) -> Option<PurgeScope> {
-        let mut seen = PurgeScope::default();
+    async fn seen(&self, stream: &StreamRef) -> Option<DotSet> {
+        let mut seen = DotSet::new();
         let take = |answer| match answer {
             Answer::Seen(scope) => {
                 seen.merge(&scope);
@@ -216,21 +209,13 @@ impl Operations {
         }
         metrics::counter!("tertulia_messages_dead_total").increment(buried);
         let dead = replica.decide(&cell, reader, |state, _| state.dead(reader, None, max));
-        let items =
-            dead.into_iter().map(|place| item(by_name(place), SettleAction::Redrive)).collect();
+        let items = dead.into_iter().map(|place| item(place, SettleAction::Redrive)).collect();
         let settled = self.settle(stream, reader, items, false).await;
         let moved = settled.iter().filter(|settled| **settled == Settled::Done).count() as u64;
         // Not those that are about to be dead: they cannot be brought back yet.
         let remaining = replica.decide(&cell, reader, |state, _| state.counts(reader).dead);
         Ok(Redriven { moved, remaining })
     }
-}
-
-/// The place of a message by its dot alone. A keyed one gets the latest stamp: with an earlier one, a replica
-/// might take it for a previous message by that key and leave the present one.
-fn by_name((hlc, dot): Place) -> Place {
-    let latest = Hlc { wall_ms: u64::MAX, logical: u32::MAX, ..hlc };
-    (if dot.key().is_some() { latest } else { hlc }, dot)
 }
 
 /// A settlement that needs no lease.

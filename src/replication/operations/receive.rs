@@ -16,7 +16,6 @@ use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::lease::Death;
 use tertulia_protocol::message::envelope::{Content, Header, Reason};
 use tertulia_protocol::op::{
@@ -342,14 +341,6 @@ impl Operations {
         let (reader, duration_ms) = (wanted.reader, wanted.duration_ms);
         let replica = &self.replica;
         let cell = opened.picked.cell.clone();
-        let now_ms = replica.service().now_ms();
-        let dot = |m: &OpenMessage| LeaseDot {
-            place: m.place,
-            envelope: None,
-            open: Vec::new(),
-            age_ms: now_ms.saturating_sub(m.kept.received_ms),
-            content_mac: content_of(&m.kept.envelope.header),
-        };
         let mut op = LeaseOp {
             header: stream.header(),
             reader,
@@ -361,7 +352,7 @@ impl Operations {
             },
             counter: 0,
             duration_ms,
-            dots: opened.messages.iter().map(dot).collect(),
+            dots: opened.messages.iter().map(|m| LeaseDot::bare(m.place)).collect(),
             failures: Vec::new(),
         };
         let (ticket, votes) = replica.lease(&cell, &mut op).map_err(ReceiveError::Refused)?;
@@ -469,21 +460,16 @@ impl Operations {
 /// The lease request with payloads, for a replica that lacks the messages.
 fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[OpenMessage]) -> LeaseOp {
     let mut op = op.clone();
-    for (dot, m) in op.dots.iter_mut().zip(messages) {
-        dot.envelope = Some(m.kept.envelope.clone());
-    }
-    if op.reader != SubscriptionId::QUEUE {
-        cell.decide(|state| {
-            op.dots.iter_mut().for_each(|dot| dot.open = state.open_for_whom(dot.place.1));
-        });
-    }
+    cell.decide(|state| {
+        for (dot, m) in op.dots.iter_mut().zip(messages) {
+            dot.envelope = Some(m.kept.envelope.clone());
+            dot.retained_from_ms = state.retained_from_ms(&m.kept);
+            if op.reader != SubscriptionId::QUEUE {
+                dot.open = state.open_for_whom(dot.place.1);
+            }
+        }
+    });
     op
-}
-
-/// The content hash in a lease request. Only a keyed message has one, as its key may stand for several
-/// contents.
-fn content_of(header: &Header) -> Option<[u8; 32]> {
-    matches!(header.dot, Dot::Keyed(_)).then_some(header.content_mac)
 }
 
 /// When and why the leased messages died, if dead ones are wanted.

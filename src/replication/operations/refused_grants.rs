@@ -28,7 +28,7 @@ pub(crate) struct Heard {
     highest: u64,
     /// Messages that failed too often, as others count.
     exhausted: BTreeMap<Dot, Failures>,
-    /// Messages of which others have another content [R11].
+    /// Messages whose keys others have given to a rival [F2].
     contested: BTreeSet<Place>,
     /// Messages under another lease, and the replica that says so.
     held: BTreeMap<Place, NodeId>,

@@ -2,22 +2,22 @@
 
 use super::Operations;
 use super::gathered::{GatheredSend, is_short};
+use super::store_rounds::OwnVote;
 use super::store_votes::EarlyAnswers;
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
-use crate::replica::StoreFailed;
 use crate::replica::routes::Routes;
 use crate::replica::rows::ROW_BYTES;
+use crate::replica::storing::{Assigned, Naming};
+use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
-use std::future::Future;
 use std::sync::Arc;
 use tertulia_base::clock::Clock;
-use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::seams::long_work;
-use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
-use tertulia_protocol::op::{ReplicaRefusal, Reply, Request, StoreVote};
+use tertulia_protocol::op::ReplicaRefusal;
 use tertulia_protocol::stream::{MessageId, StreamKind};
 use tertulia_security::sealing::{content_mac, seal_message};
 use tertulia_store::WriteClass;
@@ -34,16 +34,25 @@ pub struct Sender {
     pub name: String,
 }
 
+/// What makes two attempts to store a message one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Dedup {
+    /// The sender's key, for the length of the stream's window [F1].
+    Key(DedupKey),
+    /// The name of a copy, for as long as its original may be copied again [F17].
+    Copy(KeyedId, Arc<Original>),
+}
+
 /// A message on its way into a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Outgoing {
     /// What is sealed.
     pub content: Content,
-    /// Its dot, when it was sent with an `Idempotency-Key` [F1].
-    pub named: Option<Dot>,
-    /// It is due this long after a replica stored it, in ms.
+    /// `None`: each attempt stores a new message.
+    pub dedup: Option<Dedup>,
+    /// It is due this long after it was sent, in ms.
     pub delay_ms: u64,
-    /// It is dropped this long after a replica stored it, in ms; 0: by retention only.
+    /// It is dropped this long after it was sent, in ms; 0: by retention only.
     pub ttl_ms: u64,
     /// The times as the request gave them: part of what makes it the same message [F2].
     pub times_given: Vec<u8>,
@@ -57,12 +66,16 @@ impl Outgoing {
     pub fn plain(content: Content) -> Self {
         Self {
             content,
-            named: None,
+            dedup: None,
             delay_ms: 0,
             ttl_ms: 0,
             times_given: Vec::new(),
             only_for: None,
         }
+    }
+
+    pub(super) fn has_key(&self) -> bool {
+        matches!(self.dedup, Some(Dedup::Key(_)))
     }
 
     fn has_mark(&self) -> bool {
@@ -83,7 +96,7 @@ pub enum Stored {
         is_duplicate: bool,
         /// Subscriptions that get it; 0 in queues.
         matched: usize,
-        /// The replica of the node that coordinated it has it, too, and no other content under its name.
+        /// The replica of the node that coordinated it has it, too.
         is_here: bool,
     },
     /// It will never be delivered.
@@ -117,23 +130,30 @@ impl Operations {
         if !self.coordinator.has_room_for(stream) {
             return messages.iter().map(|_| Stored::NotStored(ReplicaRefusal::DiskFull)).collect();
         }
-        // The dispatcher keeps the order of a group [F25].
-        let is_grouped = messages.iter().any(|message| message.content.group.is_some());
-        let route = match is_grouped {
+        // The dispatcher keeps the order of a group [F25], and decides races for a key [F2].
+        let is_ordered = messages.iter().any(|it| it.content.group.is_some() || it.has_key());
+        let route = match is_ordered {
             true => self.coordinator.to_dispatcher(stream),
             false => self.coordinator.to_replica(stream),
         };
-        if let Route::There(nodes) = route {
-            match Box::pin(self.hand_on_store(nodes, stream, sender, &messages, all_copies)).await {
-                Ok(stored) => return stored,
-                // Their copies may be damaged, or their disks full: this replica takes over.
-                Err(_)
-                    if self.coordinator.is_replica(stream) && !stream.deadline.left().is_zero() => {
-                }
-                Err(refusal) => return vec![Stored::NotStored(refusal); messages.len()],
+        let Route::There(nodes) = route else {
+            return self.store_here(stream, sender, messages, all_copies).await;
+        };
+        let mut may_be_stored = false;
+        let forwarding =
+            self.hand_on_store(nodes, stream, (sender, &messages), all_copies, &mut may_be_stored);
+        let stored = match Box::pin(forwarding).await {
+            Ok(stored) => stored,
+            // Their copies may be damaged, or their disks full: this replica takes over.
+            Err(_) if self.coordinator.is_replica(stream) && !stream.deadline.left().is_zero() => {
+                Box::pin(self.store_here(stream, sender, messages, all_copies)).await
             }
+            Err(refusal) => vec![Stored::NotStored(refusal); messages.len()],
+        };
+        match may_be_stored {
+            true => stored.into_iter().map(|it| Stored::Unknown.followed_by(it)).collect(),
+            false => stored,
         }
-        self.store_here(stream, sender, messages, all_copies).await
     }
 
     pub(crate) async fn store_here(
@@ -196,9 +216,8 @@ impl Operations {
                 // The subscriptions have changed: filters are evaluated anew.
                 Err(ReplicaRefusal::StaleSet) => {}
                 Err(refusal) => return Err(refusal),
-                Ok((request, votes, local)) => {
-                    let mut stored =
-                        self.count_stores(stream, request, votes, local, (all_copies, early)).await;
+                Ok(own) => {
+                    let mut stored = self.replicate(stream, own, all_copies, early).await;
                     self.recount_duplicates(stream, &mut stored);
                     return Ok(stored);
                 }
@@ -222,14 +241,7 @@ impl Operations {
         &self,
         stream: &StreamRef,
         sent: &[(&Sender, &Outgoing)],
-    ) -> Result<
-        (
-            Arc<Request>,
-            Vec<StoreVote>,
-            impl Future<Output = Result<Reply, StoreFailed>> + Send + 'static + use<>,
-        ),
-        ReplicaRefusal,
-    > {
+    ) -> Result<OwnVote, ReplicaRefusal> {
         let replica = &self.replica;
         let messages: Vec<&Outgoing> = sent.iter().map(|(_, message)| *message).collect();
         let cell = replica.cell(stream.generation).await?;
@@ -238,7 +250,7 @@ impl Operations {
         }
         let is_topic =
             replica.bounds(stream.generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
-        let is_keyed = messages.iter().any(|message| message.named.is_some());
+        let is_keyed = messages.iter().any(|message| message.dedup.is_some());
         if is_topic && is_keyed && !self.confirm_set(stream, &cell).await {
             return Err(ReplicaRefusal::Overloaded);
         }
@@ -248,57 +260,68 @@ impl Operations {
         };
         let plain: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plain.iter().map(|p| p.len() + ROW_BYTES).sum();
-        // The key of a publish that reaches nobody is not remembered: a repeat may find a subscription.
-        let named = |(message, matched): (&&Outgoing, &Vec<SubscriptionId>)| {
-            let is_wanted = !is_topic || !matched.is_empty();
-            message.named.filter(|dot| is_wanted || cell.decide(|state| state.is_known(*dot)))
+        let mac = |((sender, message), plain): (&(&Sender, &Outgoing), &Vec<u8>)| {
+            content_mac(
+                &stream.key,
+                &[message.content.compared(plain), &sender.id.0, &message.times_given],
+            )
         };
-        let dots: Vec<Option<Dot>> = messages.iter().zip(&matched).map(named).collect();
+        let macs: Vec<[u8; 32]> = long_work(bytes, || sent.iter().zip(&plain).map(mac).collect());
+        let naming = |i: usize| {
+            let is_routed = !is_topic || !matched[i].is_empty();
+            self.naming(&cell, messages[i], macs[i], is_routed)
+        };
+        let namings: Vec<Naming> = (0..messages.len()).map(naming).collect();
         let admission = replica.admit(WriteClass::Growth, bytes)?;
-        let (op, votes, ticket) = long_work(bytes, || {
-            replica.originate(&cell, stream.header(), admission, &dots, |i, dot, hlc| {
-                let matched = matched[i].clone();
-                let header = self.head(stream, sent[i].0, messages[i], &plain[i], (dot, hlc));
-                self.seal_message(
-                    stream,
-                    (Header { matched, set_version, ..header }, None),
-                    &plain[i],
-                )
+        long_work(bytes, || {
+            replica.originate(&cell, stream.header(), admission, &namings, |i, assigned| {
+                let (header, original) = self.head(stream, sent[i], macs[i], assigned);
+                let header = Header { matched: matched[i].clone(), set_version, ..header };
+                self.seal_message(stream, (header, original), &plain[i])
             })
-        })?;
-        let local = {
-            let (replica, votes) = (replica.clone(), votes.clone());
-            async move { replica.stored(ticket, votes).await }
+        })
+    }
+
+    /// A publish that matches no subscription does not occupy its key: a retry may find one.
+    fn naming(
+        &self,
+        cell: &StreamCell,
+        message: &Outgoing,
+        content_mac: [u8; 32],
+        is_routed: bool,
+    ) -> Naming {
+        let is_taken = |key| {
+            let now = DedupWindow::new(key, self.coordinator.clock().wall_ms(), 1);
+            cell.decide(|state| state.is_key_taken(now))
         };
-        Ok((Arc::new(Request::Store(op)), votes, local))
+        match message.dedup {
+            Some(Dedup::Key(key)) if is_routed || is_taken(key) => Naming::ByKey(key, content_mac),
+            Some(Dedup::Copy(id, _)) if is_routed => Naming::Given(id),
+            _ => Naming::Numbered,
+        }
     }
 
     fn head(
         &self,
         stream: &StreamRef,
-        sender: &Sender,
-        message: &Outgoing,
-        plain: &[u8],
-        (dot, hlc): (Dot, Hlc),
-    ) -> Header {
-        let mac = content_mac(
-            &stream.key,
-            &[message.content.compared(plain), &sender.id.0, &message.times_given],
-        );
-        let group = self.group_hash(stream, &message.content);
-        Header {
-            dot,
-            sender: sender.id,
+        (sender, message): (&Sender, &Outgoing),
+        content_mac: [u8; 32],
+        Assigned { place, sent_ms, dedup }: Assigned,
+    ) -> (Header, Option<Arc<Original>>) {
+        let header = Header {
             sender_name: sender.name.clone(),
-            hlc,
-            sent_ms: self.coordinator.clock().wall_ms(),
-            content_mac: mac,
+            sent_ms,
+            dedup,
             delay_ms: message.delay_ms,
             ttl_ms: message.ttl_ms,
-            group,
-            hop: 0,
-            set_version: 0,
-            matched: Vec::new(),
+            group: self.group_hash(stream, &message.content),
+            ..Header::plain(place, sender.id, content_mac)
+        };
+        match &message.dedup {
+            Some(Dedup::Copy(_, original)) if place.1.key().is_some() => {
+                (header, Some(original.clone()))
+            }
+            _ => (header, None),
         }
     }
 
@@ -340,6 +363,7 @@ async fn readers_of(routes: &Routes, messages: &[&Outgoing]) -> Vec<Vec<Subscrip
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tertulia_protocol::crdt::dot::Dot;
     use tertulia_protocol::crdt::dot::KeyedId;
 
     #[test]

@@ -8,20 +8,120 @@ use crate::quorum::peers::CallError;
 use crate::replica::StoreFailed;
 use crate::replica::rows::ROW_BYTES;
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::crdt::dot::KeyedId;
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{Answer, ReplicaRefusal, Reply, Request, StoreOp, StoreVote};
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::MessageId;
-use tertulia_store::WriteClass;
+use tertulia_store::{Ticket, WriteClass};
 use tokio::sync::Notify;
 
 /// How long `durability=all` waits for the copies beyond the majority.
 const ALL_COPIES_TIME: Duration = Duration::from_secs(5);
 
+/// The pauses of a send that waits for a rival to reach a majority, in ms. Repair takes two seconds at most.
+const RIVAL_PAUSES_MS: [u64; 9] = [0, 5, 15, 40, 100, 200, 400, 800, 1_200];
+
+/// The messages that the coordinator's replica was given, its votes, and its commit.
+pub(super) type OwnVote = (StoreOp, Vec<StoreVote>, Ticket);
+
 impl Operations {
+    /// Has the other replicas store what this one has accepted. A message whose key is taken here is sent nowhere: it
+    /// could overtake the other one [F2].
+    pub(super) async fn replicate(
+        &self,
+        stream: &StreamRef,
+        (mut op, votes, ticket): OwnVote,
+        all_copies: bool,
+        early: &mut EarlyAnswers<'_>,
+    ) -> Vec<Stored> {
+        let is_accepted = |at: &usize| !matches!(votes[*at], StoreVote::KeyTaken { .. });
+        let accepted: Vec<usize> = (0..votes.len()).filter(is_accepted).collect();
+        op.envelopes = accepted.iter().map(|at| op.envelopes[*at].clone()).collect();
+        let keyed = |it: &Arc<Envelope>| it.header.dedup.and(it.header.dot.key());
+        let ids: Vec<Option<KeyedId>> = op.envelopes.iter().map(keyed).collect();
+        let own: Vec<StoreVote> = accepted.iter().map(|at| votes[*at]).collect();
+        let (replica, local) = (self.replica.clone(), own.clone());
+        let local = async move { replica.stored(ticket, local).await };
+        let mut by_position = |certain: &dyn Fn(usize) -> Option<Stored>| {
+            early(&|at| certain(accepted.binary_search(&at).ok()?));
+        };
+        let mut stored = Vec::new();
+        if !accepted.is_empty() {
+            let request = Arc::new(Request::Store(op));
+            stored = self
+                .count_stores(stream, request, own, local, (all_copies, &mut by_position))
+                .await;
+            self.discard_losers(stream, &ids, &mut stored).await;
+        }
+        if accepted.len() == votes.len() {
+            return stored;
+        }
+        by_position(&|at| {
+            stored
+                .get(at)
+                .filter(|it| matches!(it, Stored::Done { is_duplicate: false, .. }))
+                .cloned()
+        });
+        // Boxed: all sends would carry the size of this future.
+        let (winners, mut stored) =
+            (Box::pin(self.await_rivals(stream, &votes)).await, stored.into_iter());
+        let outcome = |vote: &StoreVote| match *vote {
+            StoreVote::KeyTaken { by, is_same_content } if winners.contains(&by) => {
+                Stored::lost_to(by, is_same_content, stream.view.replicas().len() / 2 + 1)
+            }
+            StoreVote::KeyTaken { .. } => Stored::NotStored(ReplicaRefusal::Behind),
+            _ => stored.next().unwrap_or(Stored::Unknown),
+        };
+        votes.iter().map(outcome).collect()
+    }
+
+    /// Drops this replica's copies of messages that have lost their keys. If one stayed and a node failed, repair could
+    /// not tell any more that it has lost, and would deliver it [G7].
+    async fn discard_losers(
+        &self,
+        stream: &StreamRef,
+        ids: &[Option<KeyedId>],
+        stored: &mut [Stored],
+    ) {
+        let is_rejected = |it: &Stored| *it == Stored::NotStored(ReplicaRefusal::OtherContent);
+        let has_lost =
+            |it: &Stored| is_rejected(it) || matches!(it, Stored::Done { is_here: false, .. });
+        let losers = ids.iter().zip(&*stored).filter(|(_, it)| has_lost(it));
+        let losers: Vec<KeyedId> = losers.filter_map(|(id, _)| *id).collect();
+        if !losers.is_empty() && !Box::pin(self.repairer.discard(stream, &losers)).await {
+            stored.iter_mut().filter(|it| is_rejected(it)).for_each(|it| *it = Stored::Unknown);
+        }
+    }
+
+    /// Those of the rivals in this replica's votes that a majority holds. They may still be on their way there.
+    async fn await_rivals(&self, stream: &StreamRef, votes: &[StoreVote]) -> BTreeSet<KeyedId> {
+        let rival = |vote: &StoreVote| match vote {
+            StoreVote::KeyTaken { by, .. } => Some(*by),
+            _ => None,
+        };
+        let (mut rivals, mut winners): (Vec<KeyedId>, _) =
+            (votes.iter().filter_map(rival).collect(), BTreeSet::new());
+        let waiting = async {
+            for pause_ms in RIVAL_PAUSES_MS {
+                if pause_ms > 0 {
+                    tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                }
+                winners.extend(self.repairer.held_by_majority(stream, &rivals).await);
+                rivals.retain(|id| !winners.contains(id));
+                if rivals.is_empty() {
+                    break;
+                }
+            }
+        };
+        let _ = tokio::time::timeout(stream.deadline.left(), waiting).await;
+        winners
+    }
+
     /// Has replicas store messages and counts their votes. When the layout changes meanwhile all replicas are
     /// asked anew: votes of two views are never added up [R3].
     pub(crate) async fn count_stores(
@@ -74,14 +174,14 @@ impl Operations {
             id: MessageId::of((envelope.header.hlc, envelope.header.dot)),
             matched: envelope.header.matched.len(),
             is_duplicate: vote == StoreVote::Known,
-            is_here: vote != StoreVote::OtherContent,
+
             is_first_round,
             tally: Tally::new(stream.view.clone()),
-            clash: Tally::new(stream.view.clone()),
-            earlier: Tally::new(stream.view.clone()),
-            refusal: ReplicaRefusal::OtherContent,
+            rivals: BTreeMap::new(),
+            view: &stream.view,
+            refusal: ReplicaRefusal::Overloaded,
         };
-        let mut sent: Vec<Sent> = op.envelopes.iter().zip(own).map(new).collect();
+        let mut sent: Vec<Sent<'_>> = op.envelopes.iter().zip(own).map(new).collect();
         // A replica that knows numbers never drawn here would take the next messages for known ones [R14].
         let mut beyond = 0;
         let is_beyond = |number| {

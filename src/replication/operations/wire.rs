@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_base::limits::OPERATION_TIME;
-use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::op::{ReplicaRefusal, SettleItem};
 use tertulia_protocol::record::Filter;
-use tertulia_protocol::stream::MessageId;
+use tertulia_protocol::stream::{MessageId, Place};
 
 /// The RPC kind of operations that are handed on.
 pub const FORWARD_CALL: u16 = 3;
@@ -51,6 +51,8 @@ pub enum Forwarded {
     Kept(StreamVersion),
     /// Count the messages of all streams that the node dispatches.
     Census,
+    /// Lease messages to the broker, to move or reschedule them.
+    Take(StreamVersion, SubscriptionId, Vec<Place>),
 }
 
 impl Forwarded {
@@ -89,6 +91,8 @@ pub enum Forwardee {
     Kept(super::browse::Totals),
     /// The counts of the streams that the node dispatches.
     Census(Vec<super::census::ReaderCounts>),
+    /// An acknowledgement, yet to be sent, for each message that was leased.
+    Taken(Vec<SettleItem>),
 }
 
 impl StreamRef {

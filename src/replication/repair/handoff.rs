@@ -94,13 +94,7 @@ impl Repairer {
         for reader in cell.decide(|state| state.readers()) {
             self.take_over_leases(&cell, from, reader).await?;
         }
-        // The other replica may have found damaged messages only when it read them for this node.
-        let request = RepairRequest::Summary(stream.generation);
-        let RepairAnswer::Summary(theirs) = self.ask_repair(from, request).await? else {
-            return Err(RepairError::NoAnswer);
-        };
-        let has_them = cell.decide(|state| theirs.holes.iter().all(|dot| state.is_known(dot)));
-        Ok(if has_them { copy } else { PeerCopy::Suspect })
+        Ok(copy)
     }
 
     /// Takes over many streams at once: those in which nothing is open at the other replica. Returns which

@@ -1,137 +1,105 @@
-//! Two contents were sent under one key and raced: the replicas are asked which of them stands [F1].
+//! Finds out which of two messages under one key the replicas hold [F2]. The protocol crate's `key_conflicts` has the
+//! rules.
 
-use super::Repairer;
-use super::{RepairAnswer, RepairError, RepairRequest};
+use super::{RepairAnswer, RepairError, RepairRequest, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::layout::view::View;
-use tertulia_protocol::stream::{ContentByReplica, KeyedFact, decided_content, majority_content};
+use tertulia_protocol::quorum::reached;
+use tertulia_protocol::stream::{Holders, KeyedFact, Resolution, Stream};
 use tertulia_store::WriteClass;
 
-/// Rows that giving up one content changes at most.
+/// Rows that dropping one message changes, about.
 const ROWS: usize = 8;
 
-/// What the replicas are asked about some names.
-type ContentQuestion = fn(Generation, Vec<KeyedId>) -> RepairRequest;
-
-/// Which content stands by what the replicas say; `None`: that cannot be told.
-type Decide = fn(&View, &ContentByReplica) -> Option<[u8; 32]>;
-
-/// Adds what a replica says of some names.
-fn hear(told: &mut [ContentByReplica], (node, contents): (NodeId, Vec<Option<[u8; 32]>>)) {
-    for (told, content) in told.iter_mut().zip(contents) {
-        told.insert(node, content);
-    }
-}
-
 impl Repairer {
-    /// Asks each of the other replicas which contents it has under some names. One that does not answer
-    /// counts as an empty list.
-    fn ask_contents<'a>(
+    /// Sends a request to all replicas, this one included. `None` for one that does not respond or has no vote.
+    fn query_all<'a>(
         &'a self,
         stream: &'a StreamRef,
-        ids: &'a [KeyedId],
-        question: ContentQuestion,
-    ) -> impl Iterator<Item = impl Future<Output = (NodeId, Vec<Option<[u8; 32]>>)>> {
-        let me = self.replica.node();
-        let others = stream.view.replicas().into_iter().filter(move |node| *node != me);
-        others.map(move |node| async move {
-            match self.ask_repair(node, question(stream.generation, ids.to_vec())).await {
-                Ok(RepairAnswer::Contents(contents)) => (node, contents),
-                _ => (node, Vec::new()),
-            }
-        })
+        request: &'a RepairRequest,
+    ) -> FuturesUnordered<impl Future<Output = Option<(NodeId, RepairAnswer)>>> {
+        let query = move |node| async move {
+            let response = match node == self.replica.node() {
+                true => self.replica.answer_repair(request.clone()).await,
+                false => self.ask_repair(node, request.clone()).await.ok()?,
+            };
+            Some((node, response))
+        };
+        stream.view.replicas().into_iter().map(query).collect()
     }
 
-    /// Those of some keyed messages whose content here is the one that a majority has. When two contents
-    /// raced for a name, links copy only that one [F1].
-    pub(crate) async fn standing_contents(
+    /// Those of some keyed messages that a majority holds. These have won their keys.
+    pub(crate) async fn held_by_majority(
         &self,
         stream: &StreamRef,
-        cell: &StreamCell,
         ids: &[KeyedId],
     ) -> BTreeSet<KeyedId> {
         // A topic with many links must not take all calls that repair may make at once.
-        let _turn = self.contents_asked.acquire().await;
-        let replica = &self.replica;
-        let me = replica.node();
-        let own = replica.look(cell, |state, now_ms| state.contents(ids, now_ms));
-        let mut told: Vec<ContentByReplica> =
-            own.iter().map(|own| ContentByReplica::from([(me, *own)])).collect();
-        let mut asked: FuturesUnordered<_> =
-            self.ask_contents(stream, ids, RepairRequest::Contents).collect();
-        let decided = |told: &ContentByReplica| decided_content(&stream.view, told);
+        let _turn = self.majority_checks.acquire().await;
+        let mut holders = vec![BTreeSet::new(); ids.len()];
+        let request = RepairRequest::Holds(stream.generation, ids.to_vec());
+        let mut responses = self.query_all(stream, &request);
         // A replica that is down does not delay what the others agree on.
-        while told.iter().any(|told| decided(told).is_none()) {
-            let Some(answer) = asked.next().await else { break };
-            hear(&mut told, answer);
+        while !holders.iter().all(|nodes| reached(&stream.view, nodes)) {
+            let Some(response) = responses.next().await else { break };
+            let Some((node, RepairAnswer::Settled(held))) = response else { continue };
+            for (nodes, is_held) in holders.iter_mut().zip(held) {
+                nodes.extend(is_held.then_some(node));
+            }
         }
-        let stands = |i: &usize| own[*i].is_some() && decided(&told[*i]) == own[*i];
-        (0..ids.len()).filter(stands).map(|i| ids[i]).collect()
+        let won = ids.iter().zip(&holders).filter(|(_, nodes)| reached(&stream.view, nodes));
+        won.map(|(id, _)| *id).collect()
     }
 
-    /// Where a peer has another content under a key, asks the replicas which one stands, and gives up the
-    /// one here if it lost.
-    pub(crate) async fn settle_contents(
+    /// Resolves the conflicts between this replica's keyed messages and those of a peer.
+    pub(crate) async fn resolve_conflicts(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         facts: &[KeyedFact],
     ) -> Result<(), RepairError> {
-        let (disputed, premature, outlasted) = self.replica.look(cell, |state, now_ms| {
-            let disputed = state.disputed(facts, now_ms);
-            (disputed, state.premature(facts, now_ms), state.outlasted(facts, now_ms))
-        });
-        let contents = RepairRequest::Contents;
-        self.give_up_contents(stream, cell, &disputed, (contents, decided_content)).await?;
-        self.give_up_contents(stream, cell, &premature, (contents, majority_content)).await?;
-        let waiting = RepairRequest::WaitingContents;
-        self.give_up_contents(stream, cell, &outlasted, (waiting, majority_content)).await
+        let conflicts = cell.decide(|state| state.conflicts(facts));
+        if conflicts.is_empty() {
+            return Ok(());
+        }
+        let request = RepairRequest::Conflicts(stream.generation, conflicts.clone());
+        let responses: Vec<_> = self.query_all(stream, &request).collect().await;
+        let resolve = |state: &mut Stream, now_ms| {
+            let mut changes = Vec::new();
+            for (i, conflict) in conflicts.iter().enumerate() {
+                let holding = |(node, response): &(NodeId, RepairAnswer)| match response {
+                    RepairAnswer::Holdings(held) => Some((*node, *held.get(i)?)),
+                    _ => None,
+                };
+                let holders: Holders = responses.iter().flatten().filter_map(holding).collect();
+                let resolution = conflict.resolve(&stream.view, &holders);
+                if resolution != Resolution::KeepOwn {
+                    metrics::counter!("tertulia_key_conflicts_total").increment(1);
+                }
+                changes.extend(state.resolve_conflict(*conflict, resolution, now_ms));
+            }
+            ((), changes)
+        };
+        let size = (WriteClass::Reserve, conflicts.len() * ROWS * ROW_BYTES);
+        Ok(self.replica.take_in(cell, size, resolve).await?)
     }
 
-    /// Gives up those of some contents here that did not win. Where that cannot be told, because
-    /// replicas are away, they stay until the next comparison.
-    async fn give_up_contents(
-        &self,
-        stream: &StreamRef,
-        cell: &Arc<StreamCell>,
-        disputed: &[(KeyedId, [u8; 32])],
-        (question, decide): (ContentQuestion, Decide),
-    ) -> Result<(), RepairError> {
-        if disputed.is_empty() {
-            return Ok(());
-        }
-        let replica = &self.replica;
-        let me = replica.node();
-        let ids: Vec<KeyedId> = disputed.iter().map(|(id, _)| *id).collect();
-        let mut told: Vec<ContentByReplica> =
-            disputed.iter().map(|(_, own)| ContentByReplica::from([(me, Some(*own))])).collect();
-        for answer in join_all(self.ask_contents(stream, &ids, question)).await {
-            hear(&mut told, answer);
-        }
-        let lost = |((id, own), told): (&(KeyedId, [u8; 32]), &ContentByReplica)| {
-            let content = decide(&stream.view, told)?;
-            (content != *own).then_some((*id, (*own, content)))
+    /// Durably drops this replica's copies of messages whose keys a majority has given to others. Returns whether
+    /// that succeeded.
+    pub(crate) async fn discard(&self, stream: &StreamRef, ids: &[KeyedId]) -> bool {
+        let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
+        metrics::counter!("tertulia_key_conflicts_total").increment(ids.len() as u64);
+        let discard = |state: &mut Stream, now_ms| {
+            ((), ids.iter().flat_map(|id| state.discard(*id, now_ms)).collect())
         };
-        let lost: Vec<_> = disputed.iter().zip(&told).filter_map(lost).collect();
-        if lost.is_empty() {
-            return Ok(());
-        }
-        metrics::counter!("tertulia_contents_given_up_total").increment(lost.len() as u64);
-        let size = (WriteClass::Reserve, lost.len() * ROWS * ROW_BYTES);
-        let give_up = |state: &mut tertulia_protocol::stream::Stream, now_ms| {
-            let one = |(id, contents)| state.give_up_content(id, contents, now_ms);
-            ((), lost.into_iter().flat_map(one).collect())
-        };
-        replica.take_in(cell, size, give_up).await?;
-        Ok(())
+        let size = (WriteClass::Reserve, ids.len() * ROWS * ROW_BYTES);
+        self.replica.take_in(&cell, size, discard).await.is_ok()
     }
 }

@@ -5,11 +5,12 @@ use super::{RepairAnswer, RepairError, RepairRequest};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
-use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
+use tertulia_protocol::stream::Summary;
 use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
@@ -40,7 +41,6 @@ impl Drop for Claim {
 struct Missing {
     messages: DotSet,
     buckets: Vec<u8>,
-    fates: BTreeMap<SubscriptionId, DotSet>,
 }
 
 /// The state of the copy that a replica has caught up with.
@@ -84,10 +84,7 @@ impl Repairer {
         let replica = &self.replica;
         let generation = stream.generation;
         let cell = replica.cell(generation).await?;
-        let theirs = match self.ask_repair(peer, RepairRequest::Summary(generation)).await? {
-            RepairAnswer::Summary(theirs) => *theirs,
-            _ => return Err(RepairError::NoAnswer),
-        };
+        let mut theirs = self.summary_from(peer, generation).await?;
         let own = cell.decide(|state| state.set().mark());
         if theirs.set.0 > own.0 {
             self.learn_set(&cell, peer).await?;
@@ -106,10 +103,10 @@ impl Repairer {
                 let told: BTreeSet<u8> = own.keys().chain(theirs.keyed.keys()).copied().collect();
                 let differs = |bucket: &u8| own.get(bucket) != theirs.keyed.get(bucket);
                 let buckets = told.into_iter().filter(differs).collect();
-                let (messages, fates) = (state.lacks(&theirs), state.lacks_fates(&theirs));
-                (Missing { messages, buckets, fates }, changes)
+                (Missing { messages: state.lacks(&theirs), buckets }, changes)
             })
             .await?;
+        let has_pulled = !(lacking.messages.is_empty() && lacking.buckets.is_empty());
         // Keyed holes, then what the peer's buckets name; pulled whenever there are enough for a call.
         let mut wanted: Vec<KeyedId> = lacking.messages.keyed().collect();
         // A full disk takes no messages, but goes on learning what is settled: that frees it.
@@ -130,11 +127,26 @@ impl Repairer {
         } else {
             put_off(self.pull(stream, &cell, peer, &numbered).await, &mut refused)?;
         }
-        for (reader, dots) in lacking.fates {
+        // Only now: the messages that were just pulled may be dead or rescheduled too.
+        for (reader, dots) in cell.decide(|state| state.lacks_fates(&theirs)) {
             self.learn_fates(&cell, peer, reader, dots).await?;
         }
-        let copy = if theirs.is_suspect { PeerCopy::Suspect } else { PeerCopy::Whole };
-        refused.map_or(Ok(copy), Err)
+        if let Some(error) = refused {
+            return Err(error);
+        }
+        if has_pulled && !is_calm {
+            // The peer may have found damaged messages only when it read them for this node.
+            theirs = self.summary_from(peer, generation).await?;
+        }
+        let has_all = cell.decide(|state| theirs.holes.iter().all(|dot| state.is_known(dot)));
+        Ok(if has_all && !theirs.is_suspect { PeerCopy::Whole } else { PeerCopy::Suspect })
+    }
+
+    async fn summary_from(&self, peer: NodeId, stream: Generation) -> Result<Summary, RepairError> {
+        match self.ask_repair(peer, RepairRequest::Summary(stream)).await? {
+            RepairAnswer::Summary(summary) => Ok(*summary),
+            _ => Err(RepairError::NoAnswer),
+        }
     }
 }
 

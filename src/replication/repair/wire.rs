@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
+use tertulia_protocol::crdt::dot::DedupWindow;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId, Origin};
 use tertulia_protocol::lease::Attempt;
+use tertulia_protocol::stream::{Conflict, Holding};
 use tertulia_protocol::stream::{
     CopyPath, Idle, Journey, KeyedFact, Leases, Lives, Place, Repaired, SetMark, SubscriptionSet,
     Summary,
@@ -33,8 +35,10 @@ pub enum RepairRequest {
     Attempts(Generation, SubscriptionId, DotSet),
     /// Send me these keyed messages, at most 2,048 of them, in this order.
     PullKeyed(Generation, Vec<KeyedId>),
-    /// Which contents stand at your side under these names?
-    Contents(Generation, Vec<KeyedId>),
+    /// Which of these keyed messages do you hold, open or settled?
+    Holds(Generation, Vec<KeyedId>),
+    /// What do you hold of each of these conflicts?
+    Conflicts(Generation, Vec<Conflict>),
     /// Which version of this topic's set of readers do you have?
     SetVersion(Generation),
     /// What do you remember of the leases of this reader, after this message?
@@ -48,14 +52,12 @@ pub enum RepairRequest {
     Lives(Generation, CopyPath),
     /// Which of these slots have another digest at your side? The asker is named.
     Slots(NodeId, Vec<(Placed, u64)>),
-    /// Which of these keyed messages are settled for all readers? The asker is about to forget them.
-    AreOver(Generation, Vec<Place>),
+    /// Which of these keyed messages may I forget?
+    AreOver(Generation, Vec<(KeyedId, DedupWindow)>),
     /// Which of these messages are not open at your side for this reader?
     HaveLeft(Generation, SubscriptionId, Vec<Dot>),
     /// What do you know of these streams, as far as nothing is open in them?
     Idle(Vec<Generation>),
-    /// Which contents under these names are still open for a reader at your side?
-    WaitingContents(Generation, Vec<KeyedId>),
 }
 
 /// The answer to a [`RepairRequest`].
@@ -77,8 +79,8 @@ pub enum RepairAnswer {
     Settled(Vec<bool>),
     /// Attempts.
     Attempts(Vec<Attempt>),
-    /// One content per name; `None`: it is not known.
-    Contents(Vec<Option<[u8; 32]>>),
+    /// One answer per conflict.
+    Holdings(Vec<Holding>),
     /// A version.
     SetVersion(u64),
     /// Leases.

@@ -1,28 +1,14 @@
-//! When a message has expired, by this replica's own clocks.
+//! When a message has expired, as this replica sees it.
 
 use super::stream_cell::StreamCell;
 use super::{Replica, scan, settings};
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::seams::blocking;
-use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Kept;
 use tertulia_protocol::op::{LeaseOp, ReplicaRefusal};
 use tertulia_protocol::stream::{Place, Stream};
 
 impl Replica {
-    /// Whether a message is kept whatever its age, as its retention began anew with its death or redrive [R35].
-    pub(crate) fn is_spared(
-        &self,
-        state: &Stream,
-        (reader, retention_ms): (SubscriptionId, u64),
-        dot: Dot,
-    ) -> bool {
-        let since_ms = state.attempt(reader, dot).and_then(|attempt| attempt.retained_since_ms());
-        since_ms.is_some_and(|since_ms| {
-            self.parts.hlc.wall_ms() < since_ms.saturating_add(retention_ms)
-        })
-    }
-
     /// Whether a message has expired for a reader with that retention, in ms.
     pub(crate) fn has_expired(
         &self,
@@ -30,9 +16,7 @@ impl Replica {
         (reader, retention_ms): (SubscriptionId, u64),
         kept: &Kept,
     ) -> bool {
-        let dot = kept.envelope.header.dot;
-        kept.ends_ms(retention_ms) <= self.parts.service.now_ms()
-            && !cell.decide(|state| self.is_spared(state, (reader, retention_ms), dot))
+        self.look(cell, |state, now_ms| state.expires_ms(reader, kept, retention_ms) <= now_ms)
     }
 
     /// Which messages of a lease request have expired here. The replica grants a lease to drop a message

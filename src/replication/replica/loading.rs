@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tertulia_base::ids::Generation;
 use tertulia_base::seams::blocking;
 use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_protocol::stream::Loaded;
 use tertulia_protocol::stream::Stream;
 
 impl Replica {
@@ -44,7 +45,7 @@ impl Replica {
         generation: Generation,
     ) -> Result<(Stream, u64), ReplicaRefusal> {
         let store = self.parts.store.clone();
-        let (kind, bounds) = self.bounds(generation).ok_or(ReplicaRefusal::Sealed)?;
+        let (kind, _) = self.bounds(generation).ok_or(ReplicaRefusal::Sealed)?;
         // The stream may have been in memory before: what it decided then must be on the disk before it is
         // read.
         store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
@@ -53,11 +54,11 @@ impl Replica {
             Ok(loaded) => loaded,
             Err(error) => return Err(self.note_unread(generation, &error)),
         };
-        let now_ms = self.parts.service.now_ms();
+        let (now_ms, offset) = self.clocks();
         let me = (self.parts.node, self.parts.boot);
         let rules = |id| settings::reader(&self.parts.catalog, generation, id);
-        let mut stream = Stream::load(me, kind, loaded, now_ms, &rules);
-        stream.remember_for(bounds.dedup_ms);
+        let mut stream = Stream::load(me, kind, Loaded { offset, ..loaded }, now_ms, &rules);
+
         stream.has_drawn(self.loaded.drawn(generation));
         Ok((stream, now_ms))
     }

@@ -320,9 +320,7 @@ mod tests {
             let minted = Dot::Minted { node: NodeId(n), boot: Boot(b), seq };
             let dot = match seq % 3 {
                 0 => minted,
-                1 => {
-                    minted.copied_by(LinkId([u8::try_from(n % 256).unwrap_or(0); 16]), 1, &[0; 32])
-                }
+                1 => minted.copied_by(LinkId([u8::try_from(n % 256).unwrap_or(0); 16]), 1),
                 _ => Dot::Keyed(KeyedId([u8::try_from(n % 256).unwrap_or(0); 16])),
             };
             (hlc, dot)

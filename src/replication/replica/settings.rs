@@ -42,7 +42,7 @@ pub fn of_subscription(config: &SubscriptionConfig, topic: &TopicConfig) -> Rule
         backoff_min_ms: ms(config.backoff_min_seconds),
         backoff_max_ms: ms(config.backoff_max_seconds),
         retention_ms: ms(topic.retention_seconds),
-        is_grouped: false,
+        is_grouped: config.ordering == Ordering::Group,
     }
 }
 
@@ -127,7 +127,15 @@ pub fn reader(catalog: &Catalog, generation: Generation, id: SubscriptionId) -> 
         Value::Topic(topic) => {
             let found = catalog.subscription_by_generation(Generation(id.0));
             match found.as_ref().map(|(_, record)| &record.value) {
-                Some(Value::Subscription(it)) => of_subscription(&it.config, &topic.config),
+                Some(Value::Subscription(it)) => {
+                    let rules = of_subscription(&it.config, &topic.config);
+                    // A link keeps the order that its queue promises.
+                    let is_ordered =
+                        |target| reader(catalog, target, SubscriptionId::QUEUE).is_grouped;
+                    let feeds_ordered =
+                        it.deliver_to.as_ref().is_some_and(|to| is_ordered(to.generation));
+                    Rules { is_grouped: rules.is_grouped || feeds_ordered, ..rules }
+                }
                 _ => NONE,
             }
         }

@@ -6,18 +6,39 @@ use super::stream_cell::{Side, StreamCell};
 use super::{Replica, StoreFailed};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::seams::blocking;
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{Answer, OpHeader, ReplicaRefusal, Reply, StoreOp, StoreVote};
+use tertulia_protocol::stream::Place;
 use tertulia_store::{Admission, Flush, Ticket, WriteClass};
 
+/// How a message that is being sent gets its name.
+#[derive(Clone, Copy, Debug)]
+pub enum Naming {
+    /// It gets this replica's next number.
+    Numbered,
+    /// It is a copy, and has this name.
+    Given(KeyedId),
+    /// By its deduplication key and its content hash.
+    ByKey(DedupKey, [u8; 32]),
+}
+
+/// What a replica assigns to a message that is being sent.
+#[derive(Clone, Copy, Debug)]
+pub struct Assigned {
+    /// Its stamp and name.
+    pub place: Place,
+    /// The cluster time, in ms.
+    pub sent_ms: u64,
+    /// Its deduplication window, if it has a key.
+    pub dedup: Option<DedupWindow>,
+}
+
 impl Replica {
-    /// Numbers, seals and stores messages in one decision: the coordinator's own vote. `dots` has the
-    /// names of those that have one already. `seal` gets each message's dot and stamp.
+    /// Names, seals and stores messages in one decision: the coordinator's own vote.
     ///
     /// # Errors
     /// [`ReplicaRefusal`], and no number was drawn.
@@ -26,24 +47,34 @@ impl Replica {
         cell: &Arc<StreamCell>,
         header: OpHeader,
         admission: Admission,
-        dots: &[Option<Dot>],
-        mut seal: impl FnMut(usize, Dot, Hlc) -> Arc<Envelope>,
+        namings: &[Naming],
+        mut seal: impl FnMut(usize, Assigned) -> Arc<Envelope>,
     ) -> Result<(StoreOp, Vec<StoreVote>, Ticket), ReplicaRefusal> {
         let _pass = self.parts.layouts.pass();
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaRefusal::Sealed)?;
         let keep = self.budget.has_room();
-        let now_ms = self.parts.service.now_ms();
-        let stored = cell.decide(|stream| {
+        let stored = self.look(cell, |stream, now_ms| {
             stream.may_store(header.record_version)?;
-            let mut minted = 0;
-            let mut envelopes = Vec::with_capacity(dots.len());
-            for (i, named) in dots.iter().enumerate() {
-                let dot = named.unwrap_or_else(|| {
-                    minted += 1;
-                    stream.mint(minted - 1)
-                });
-                envelopes.push(seal(i, dot, self.parts.hlc.now()));
+            let (sent_ms, mut minted) = (self.parts.hlc.wall_ms(), 0);
+            let mut envelopes = Vec::with_capacity(namings.len());
+            for (i, naming) in namings.iter().enumerate() {
+                let hlc = self.parts.hlc.now();
+                let (place, dedup) = match *naming {
+                    Naming::Numbered => {
+                        minted += 1;
+                        ((hlc, stream.mint(minted - 1)), None)
+                    }
+                    Naming::Given(id) => ((hlc, Dot::Keyed(id)), None),
+                    Naming::ByKey(key, content_mac) => {
+                        let window = DedupWindow::new(key, sent_ms, bounds.dedup_ms);
+                        match stream.retry_of(window, &content_mac) {
+                            Some((id, first)) => ((first.hlc, Dot::Keyed(id)), Some(first.window)),
+                            None => ((hlc, Dot::Keyed(window.name(&content_mac))), Some(window)),
+                        }
+                    }
+                };
+                envelopes.push(seal(i, Assigned { place, sent_ms, dedup }));
             }
             let op = StoreOp { header, envelopes, closed: DotSet::new() };
             let (votes, changes) = stream.store(&op, bounds, now_ms, keep)?;
@@ -107,8 +138,8 @@ impl Replica {
         self.compare_known(&cell, op).await?;
         let bytes = op.envelopes.iter().map(|e| e.sealed.len() + ROW_BYTES).sum();
         let admission = self.admit(WriteClass::Growth, bytes)?.with(flush);
-        let (keep, now_ms) = (self.budget.has_room(), self.parts.service.now_ms());
-        let (votes, ticket, next) = cell.decide(|stream| {
+        let keep = self.budget.has_room();
+        let (votes, ticket, next) = self.look(&cell, |stream, now_ms| {
             let (votes, changes) = stream.store(op, bounds, now_ms, keep)?;
             let next = stream.next_wake_ms();
             Ok((votes, self.submit(admission, cell.generation, stream, changes), next))
@@ -117,8 +148,7 @@ impl Replica {
         Ok((ticket, Answer::Stored(votes)))
     }
 
-    /// Refuses a known dot with another content [R11]. For keyed dots the stream's state checks that
-    /// itself.
+    /// Refuses a known dot with another content [R11]. A keyed dot is a hash of its content.
     async fn compare_known(&self, cell: &StreamCell, op: &StoreOp) -> Result<(), ReplicaRefusal> {
         let known: Vec<Arc<Envelope>> = cell.decide(|stream| {
             let is_known = |e: &&Arc<Envelope>| {

@@ -22,10 +22,12 @@ use super::common::eventually::eventually;
 use super::common::three::{Three, content};
 use std::time::Duration;
 use tertulia_base::ids::{Boot, Generation, NodeId, UserId};
-use tertulia_protocol::crdt::dot::{Dot, SendKey};
+use tertulia_protocol::crdt::dot::{DedupKey, Dot, SendKey};
 use tertulia_protocol::op::{Answer, LeaseVote, SettleAction, StoreVote};
+
 use tertulia_protocol::stream::{MessageId, Place};
 use tertulia_replication::operations::receive::ReceiveError;
+use tertulia_replication::operations::send::Dedup;
 use tertulia_replication::operations::send::Outgoing;
 use tertulia_replication::operations::send::Stored;
 use tertulia_replication::operations::settle::Settled;
@@ -172,9 +174,19 @@ async fn f4_a_late_ack_against_another_lease_is_lost_and_recorded_nowhere() {
     assert_eq!(three.settle(ack, false).await, Settled::Done);
 }
 
+fn key_of(user: u8, key: &str) -> Option<Dedup> {
+    let key = DedupKey::new(Generation([3; 16]), 0, UserId([user; 16]), SendKey::Dedup(key));
+    Some(Dedup::Key(key))
+}
+
 fn keyed(key: &str, text: &str) -> Outgoing {
-    let dot = Dot::keyed(Generation([3; 16]), UserId([1; 16]), SendKey::Dedup(key));
-    Outgoing { named: Some(dot), ..Outgoing::plain(content(text)) }
+    Outgoing { dedup: key_of(1, key), ..Outgoing::plain(content(text)) }
+}
+
+/// The id of a send that was acknowledged.
+fn id_of(stored: &Stored) -> MessageId {
+    let Stored::Done { id, .. } = stored else { panic!("not stored: {stored:?}") };
+    *id
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -458,9 +470,11 @@ async fn r1_a_node_answering_in_place_of_a_member_has_no_vote() {
 async fn f1_as_many_keys_are_forgotten_as_are_over() {
     let three = Three::remembering(3, 0).await;
     let names: Vec<String> = (0..3_000).map(|n| format!("k{n}")).collect();
+    let mut dots = Vec::new();
     for some in names.chunks(100) {
         three.send_all_at(0, some.iter().map(|name| keyed(name, "x")).collect()).await;
         for got in three.receive_at(0, 100, LEASE_MS).await.unwrap() {
+            dots.push(got.header.dot);
             let ack = got.lease.item(SettleAction::Ack);
             assert_eq!(three.settle(ack, true).await, Settled::Done);
         }
@@ -468,18 +482,20 @@ async fn f1_as_many_keys_are_forgotten_as_are_over() {
     three.catch_up(1, 0).await;
     three.catch_up(2, 0).await;
     three.retire(0).await;
-    for name in &names {
-        let dot = keyed(name, "x").named.unwrap();
-        assert!(!three.remembers(0, dot).await, "{name}");
+    assert!(three.remembers(0, dots[dots.len() - 1]).await, "a retry may still be on its way");
+    three.pass(Duration::from_secs(12));
+    three.retire(0).await;
+    assert_eq!(dots.len(), names.len());
+    for dot in dots {
+        assert!(!three.remembers(0, dot).await, "{dot}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_a_key_is_forgotten_only_when_no_replica_has_its_message_open() {
     let three = Three::remembering(3, 0).await;
-    let message = keyed("k", "one");
-    let dot = message.named.unwrap();
-    three.send_at(0, message, true).await;
+    let dot = id_of(&three.send_at(0, keyed("k", "one"), true).await).dot();
+    three.pass(Duration::from_secs(12));
     let got = three.receive_at(0, 1, LEASE_MS).await.unwrap();
     three.kill(2);
     let ack = got[0].lease.item(SettleAction::Ack);

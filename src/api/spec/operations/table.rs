@@ -101,20 +101,20 @@ operations! {
     redrive_queue POST "/v1/queues/{queue}/redrives" queues Right("manage");
         body [200 "How many dead letters are ready again."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DRAINING,
-        QUOTA, IDEMPOTENCY_MISMATCH]
+        QUOTA]
         "The oldest first, as if they had never failed. Those that died here become ready again. If \
         this is a dead-letter queue, its letters go back to the queue or subscription in which \
         they died, under new ids; you need the right to send there. Repeat until `remaining_count` is \
         0: `max_messages` and the pause between your calls set the pace.";
     move_messages POST "/v1/queues/{queue}/moves" queues Right("manage");
         body [200 "How many messages were moved."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, DRAINING, QUOTA, IDEMPOTENCY_MISMATCH]
+        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, DRAINING, QUOTA]
         "Into another queue of the same owner. You also need `receive` here and `send` there. A message gets a \
         new id, and keeps its sender, its content and what is left of its delay and time to live; a dead letter \
         becomes an ordinary message. Leased messages, those too large or too late for that queue, and later ones \
-        of their groups stay, and are in `skipped_count`. A message that is received during the call, or whose \
-        acknowledgement the answering replica has missed, comes in both queues. Two moves at once into \
-        different queues may put a message into each. Repeat until `remaining_count` is 0.";
+        of their groups stay, and are in `skipped_count`. Each message is leased, copied and acknowledged, so it is \
+        either moved or consumed. Only if a failure interrupts that after the copy is the message in both \
+        queues. Repeat until `remaining_count` is 0.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
         [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
@@ -133,7 +133,9 @@ operations! {
         is a `duplicate` with the same id, the rest is stored now.";
     browse_messages GET "/v1/queues/{queue}/messages" messages Right("browse");
         [200 "A page of messages, in dispatch order."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Changes nothing. At most 8 MiB of bodies are looked at for one page: it may be shorter \
+        "Changes nothing. The pages contain every message that was acknowledged before the first one and is still \
+        there; if a majority of the replicas cannot confirm that, the request fails with 503. \
+        At most 8 MiB of bodies are looked at for one page: it may be shorter \
         than asked for, even empty, and have a next one.";
     get_message GET "/v1/queues/{queue}/messages/{message_id}" messages Right("browse");
         [200 "The message, with its body."] [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
@@ -143,11 +145,10 @@ operations! {
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
         "Takes it out, delayed and leased too. Only what is no id at all is not found.";
     reschedule_message PATCH "/v1/queues/{queue}/messages/{message_id}" messages Right("manage");
-        body [200 "Its new id and time."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_DELAYED, DRAINING, QUOTA, IDEMPOTENCY_MISMATCH]
-        "For a delayed message that was never received. It is stored anew with its sender and content, \
-        under a new id and at the end of its group; deleting the old id does not cancel it. Of two calls at \
-        once one sets the time, and both tell it. If it becomes due during the call, it may come twice.";
+        body [200 "Its new time."]
+        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_DELAYED]
+        "For a delayed message that was never received. It keeps its id and its place in its group, and \
+        its retention counts from the new time. Of two concurrent calls, the one that finishes last sets the time.";
     end_lease POST "/v1/queues/{queue}/messages/{message_id}/releases" messages Right("manage");
         body [204 "The message is given back."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_LEASED]

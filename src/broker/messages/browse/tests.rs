@@ -413,7 +413,7 @@ async fn r34_a_move_that_is_repeated_after_a_purge_of_its_target_stores_the_mess
     let reading =
         async |name| messages.reading(&ana, Source::Queue(name), Right::Manage).await.unwrap();
     let (from, to) = (reading("q").await, reading("to").await);
-    let all = Browse { state: None, after: None, limit: 1, bytes_max: 1 };
+    let all = Browse { only_dead_letters: false, state: None, after: None, limit: 1, bytes_max: 1 };
     let found = messages.operations.browse(&from.stream, from.reader, all, from.retention_ms).await;
     let message = successor(&from, &found.unwrap().items[0], &to);
     let sender = Sender { id: ana.user, name: "ana".into() };

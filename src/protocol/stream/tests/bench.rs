@@ -1,11 +1,11 @@
 //! A replica whose disk is made of rows in memory: what it writes can be loaded again.
-use crate::crdt::dot::KeyedId;
+use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::layout::view::ViewId;
 use crate::lease::GrantRow;
 use crate::message::envelope::{Envelope, Header};
 use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReleaseOutcome, SettleAction, SettleItem,
-    SettleOp, SettleVote, StoreOp,
+    SettleOp, SettleVote, StoreOp, StoreVote,
 };
 use crate::stream::*;
 use bytes::Bytes;
@@ -39,7 +39,16 @@ pub(super) fn rules() -> Rules {
 }
 
 pub(super) fn head(dot: Dot, wall_ms: u64) -> Header {
-    Header::plain((Hlc { wall_ms, logical: 0, node: ME }, dot), UserId([0; 16]), [0; 32])
+    let dedup = dot.key().map(|id| DedupWindow::new(DedupKey(id.0), wall_ms, BOUNDS.dedup_ms));
+    let place = (Hlc { wall_ms, logical: 0, node: ME }, dot);
+    Header { dedup, ..Header::plain(place, UserId([0; 16]), [0; 32]) }
+}
+
+/// A send under a key, named as a coordinator names it that knows no earlier attempt.
+pub(super) fn keyed(key: u8, content: u8, wall_ms: u64) -> Arc<Envelope> {
+    let window = DedupWindow::new(DedupKey([key; 16]), wall_ms, BOUNDS.dedup_ms);
+    let header = head(Dot::Keyed(window.name(&[content; 32])), wall_ms);
+    sealed(Header { dedup: Some(window), content_mac: [content; 32], ..header })
 }
 
 pub(super) fn sealed(header: Header) -> Arc<Envelope> {
@@ -185,7 +194,7 @@ impl Bench {
         now_ms: u64,
         edit: impl FnOnce(&mut Header),
     ) -> Dot {
-        let mut header = head(self.stream.mint(0), wall_ms);
+        let mut header = Header { sent_ms: now_ms, ..head(self.stream.mint(0), wall_ms) };
         edit(&mut header);
         let dot = header.dot;
         self.sent += 1;
@@ -193,6 +202,13 @@ impl Bench {
         let (_, changes) = self.stream.store(&op, BOUNDS, now_ms, true).unwrap();
         self.commit(changes);
         dot
+    }
+
+    pub(super) fn bring(&mut self, envelope: Arc<Envelope>, now_ms: u64) -> StoreVote {
+        let op = store_op(vec![envelope]);
+        let (votes, changes) = self.stream.store(&op, BOUNDS, now_ms, true).unwrap();
+        self.commit(changes);
+        votes[0]
     }
 
     pub(super) fn receive(&mut self, max: usize, duration_ms: u64, now_ms: u64) -> Vec<SettleItem> {
@@ -313,11 +329,11 @@ impl Bench {
         }
     }
 
-    /// Whether no row is left of anything that is over.
+    /// Whether no row is left of anything that is over, other than the tombstones of moves.
     pub(super) fn is_clean(&self) -> bool {
         self.messages.is_empty()
             && self.grants.is_empty()
-            && self.attempts.is_empty()
+            && self.attempts.values().all(Attempt::may_live_on)
             && self.open.is_empty()
             && self.marks.is_empty()
             && self.reasons.is_empty()

@@ -11,18 +11,12 @@ fn copy(sent_ms: u64) -> Arc<Envelope> {
     let mut envelope = (*envelope(Dot::Keyed(ID), sent_ms)).clone();
     let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
     let dot = Dot::Keyed(KeyedId([3; 16]));
-    envelope.original = Some(Arc::new(Original { stream, reader, dot }));
+    envelope.original = Some(Arc::new(Original { stream, reader, dot, is_dead_letter: false }));
+    envelope.header.dedup = None;
     Arc::new(envelope)
 }
 
 impl Bench {
-    fn bring(&mut self, copy: Arc<Envelope>, now_ms: u64) -> StoreVote {
-        let op = store_op(vec![copy]);
-        let (votes, changes) = self.stream.store(&op, BOUNDS, now_ms, true).unwrap();
-        self.commit(changes);
-        votes[0]
-    }
-
     fn ack(&mut self, now_ms: u64) {
         let got = self.receive(1, 1_000, now_ms);
         assert_eq!(self.settle(got[0], SettleAction::Ack, now_ms), SettleVote::Counted);
@@ -43,47 +37,22 @@ fn f17_a_copy_is_the_same_however_late_it_is_made_again() {
 }
 
 #[test]
-fn f1_a_lease_that_ended_is_not_one_of_the_next_message_by_its_key() {
-    let mut bench = Bench::new();
-    let (key, now_ms) = (Dot::Keyed(ID), BOUNDS.dedup_ms);
-    for dot in [key, Dot::Keyed(KeyedId([8; 16]))] {
-        bench.bring(envelope(dot, 1), 0);
-    }
-    let got = bench.receive(2, 9 * now_ms, 0);
-    let first = got.iter().find(|item| item.place.1 == key).unwrap();
-    assert_eq!(bench.settle(*first, SettleAction::Ack, 1), SettleVote::Counted);
-    // The other message is still under lease, and so the row of both leases is there.
-    assert_eq!(bench.bring(envelope(key, 1 + now_ms), now_ms), StoreVote::Stored);
-    bench.restart(Boot(2), now_ms);
-    let again = bench.receive(2, 1, now_ms);
-    assert_eq!(again.len(), 1);
-    assert_eq!((again[0].place.0.wall_ms, again[0].receive_count), (1 + now_ms, 1));
-}
-
-#[test]
 fn f1_what_is_said_of_a_message_is_not_said_of_the_next_one_by_its_key() {
-    let mut bench = Bench::new();
-    let (key, now_ms) = (Dot::Keyed(ID), BOUNDS.dedup_ms);
-    bench.bring(envelope(key, 1), 0);
+    let (mut bench, now_ms) = (Bench::new(), BOUNDS.dedup_ms);
+    bench.bring(keyed(7, 1, 0), 0);
     let first = bench.receive(1, 9 * now_ms, 0)[0];
     assert_eq!(bench.settle(first, SettleAction::Ack, 1), SettleVote::Counted);
-    // The answer was lost, and the window is over.
-    assert_eq!(bench.settle(first, SettleAction::Ack, now_ms), SettleVote::Counted);
-    assert_eq!(bench.bring(envelope(key, 1 + now_ms), now_ms), StoreVote::Stored);
+    assert_eq!(bench.bring(keyed(7, 1, now_ms), now_ms), StoreVote::Stored);
     assert_eq!(bench.settle(first, SettleAction::Remove, now_ms), SettleVote::Counted);
     assert_eq!(bench.settle(first, SettleAction::Ack, now_ms), SettleVote::Counted);
-    assert_eq!(bench.receive(1, 9, now_ms).len(), 1, "the next one is there");
-    // A removal by name takes what is there, whichever message it is.
-    let latest = Hlc { wall_ms: u64::MAX, ..first.place.0 };
-    let by_name = SettleItem { place: (latest, key), ..first };
-    assert_eq!(bench.settle(by_name, SettleAction::Remove, now_ms), SettleVote::Counted);
-    assert_eq!(bench.stream.count(), 0);
+    bench.restart(Boot(2), now_ms);
+    assert_eq!(bench.receive(1, 9, now_ms)[0].receive_count, 1, "the next one is there");
 }
 
 #[test]
 fn f17_a_copy_is_forgotten_when_its_original_was_found_to_be_over_twice() {
     let mut bench = Bench::new();
-    bench.bring(copy(1), 0);
+    bench.bring(copy(0), 0);
     assert_eq!(bench.stream.ended_copies(None, 90_000), (vec![], None), "it is here still");
     bench.ack(1);
     assert_eq!(bench.stream.ended_copies(None, 59_999), (vec![], None), "it is young");

@@ -1,10 +1,10 @@
 //! Delays, times to live, dead letters, keys, purges, groups and readers.
 use super::bench::*;
-use crate::crdt::dot::{KeyedId, SendKey};
-use crate::message::envelope::{DeathReason, GroupHash, Header, Kept};
+use crate::crdt::dot::KeyedId;
+use crate::message::envelope::{DeathReason, GroupHash, Header};
 use crate::op::{Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote, StoreVote};
 use crate::stream::*;
-use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::ids::Generation;
 
 #[test]
 fn f11_a_delayed_message_is_nobodys_before_its_time_also_over_a_restart() {
@@ -184,7 +184,7 @@ fn a_pause_after_a_failure_grows_and_a_given_delay_goes_before_it() {
 
 /// Forgets keys that are over, where there is no other replica to ask.
 fn retire(bench: &mut Bench, now_ms: u64) {
-    let over = bench.stream.retirable(now_ms, 9);
+    let over = bench.stream.retirable(now_ms, 0, 9);
     let changes = bench.stream.retire(&over, now_ms);
     bench.commit(changes);
 }
@@ -192,30 +192,22 @@ fn retire(bench: &mut Bench, now_ms: u64) {
 #[test]
 fn g8_a_repeat_under_the_same_key_adds_nothing_and_another_content_is_refused() {
     let mut bench = Bench::new();
-    let keyed = Dot::keyed(Generation([0; 16]), UserId([0; 16]), SendKey::Dedup("a"));
-    let dot = bench.send_with(1, 0, |h| h.dot = keyed);
-    let again = |bench: &mut Bench, wall_ms, mac, now_ms| {
-        let header = Header { content_mac: [mac; 32], ..head(keyed, wall_ms) };
-        let op = store_op(vec![sealed(header)]);
-        let (votes, changes) = bench.stream.store(&op, BOUNDS, now_ms, true).unwrap();
-        bench.commit(changes);
-        votes[0]
-    };
-    assert_eq!(again(&mut bench, 2, 0, 10), StoreVote::Known, "a fresh seal, the same message");
-    assert_eq!(again(&mut bench, 3, 1, 10), StoreVote::OtherContent);
+    let first = keyed(7, 0, 1);
+    let (dot, by) = (first.header.dot, first.header.dot.key().unwrap());
+    assert_eq!(bench.bring(first, 0), StoreVote::Stored);
+    assert_eq!(bench.bring(keyed(7, 0, 2), 10), StoreVote::Known, "a fresh seal, the same message");
+    assert_eq!(bench.bring(keyed(7, 1, 3), 10), StoreVote::KeyTaken { by, is_same_content: false });
     bench.restart(Boot(2), 10);
-    assert_eq!(again(&mut bench, 4, 0, 20), StoreVote::Known);
+    assert_eq!(bench.bring(keyed(7, 0, 4), 20), StoreVote::Known);
     let item = bench.receive(1, 1_000, 20)[0];
     assert_eq!(item.place.1, dot);
     bench.settle(item, SettleAction::Ack, 30);
-    assert_eq!(again(&mut bench, 5, 0, 40), StoreVote::Known, "settled, and remembered");
-    assert_eq!(again(&mut bench, 6, 0, 1_001), StoreVote::Known, "stamps say it is the same");
+    assert_eq!(bench.bring(keyed(7, 0, 5), 40), StoreVote::Known, "settled, and remembered");
+    let last = bench.bring(keyed(7, 0, 1_000), 1_000);
+    assert_eq!(last, StoreVote::KeyTaken { by, is_same_content: true }, "in the next period");
+    assert_eq!(bench.bring(keyed(7, 0, 1_001), 1_001), StoreVote::Stored, "its window is over");
     retire(&mut bench, 1_001);
-    assert!(bench.identities.is_empty(), "all replicas say that it is over");
-    assert_eq!(again(&mut bench, 7, 0, 1_002), StoreVote::Stored, "its window is over");
-    let item = bench.receive(1, 1_000, 1_002)[0];
-    bench.settle(item, SettleAction::Ack, 1_003);
-    assert_eq!(again(&mut bench, 1_007, 0, 2_002), StoreVote::Stored, "by stamps, too");
+    assert_eq!(bench.identities.len(), 1);
 }
 
 #[test]
@@ -386,7 +378,7 @@ fn a_message_id_survives_its_text() {
     let hlc = Hlc { wall_ms: 1_780_000_000_000, logical: 3, node: ME };
     let minted = Dot::Minted { node: ME, boot: BOOT, seq: 9 };
     let keyed = Dot::Keyed(KeyedId([7; 16]));
-    let copy = minted.copied_by(tertulia_base::ids::LinkId([5; 16]), 1, &[0; 32]);
+    let copy = minted.copied_by(tertulia_base::ids::LinkId([5; 16]), 1);
     for dot in [minted, keyed, copy] {
         let id = MessageId::of((hlc, dot));
         let text = id.text(S);
@@ -400,8 +392,6 @@ fn a_message_id_survives_its_text() {
         }
     }
     assert_eq!(MessageId::parse("AA", S), None);
-    let kept = Kept { received_ms: 1, envelope: envelope(minted, 1) };
-    assert_eq!(kept.ends_ms(10), 11);
 }
 
 #[test]
@@ -409,8 +399,7 @@ fn f1_a_full_table_refuses_and_takes_again_when_its_windows_are_over() {
     let mut bench = Bench::new();
     let bounds = Bounds { keys_max: 2, ..BOUNDS };
     let send = |bench: &mut Bench, id: &str, now_ms| {
-        let dot = Dot::keyed(Generation([0; 16]), UserId([0; 16]), SendKey::Dedup(id));
-        let op = store_op(vec![envelope(dot, now_ms)]);
+        let op = store_op(vec![keyed(id.as_bytes()[0], 0, now_ms)]);
         let (_, changes) = bench.stream.store(&op, bounds, now_ms, true)?;
         bench.commit(changes);
         Ok(())

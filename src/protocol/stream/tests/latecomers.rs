@@ -39,8 +39,7 @@ fn r36_what_a_reader_adopted_is_open_for_it_wherever_it_comes_later() {
         );
         let open = a.stream.open_for_whom(dot);
         let changes = if is_leased {
-            let brought =
-                LeaseDot { place, envelope: Some(envelope), age_ms: 1, content_mac: None, open };
+            let brought = LeaseDot { place, envelope: Some(envelope), open, retained_from_ms: 0 };
             let op = LeaseOp {
                 header: super::bench::header(1),
                 reader: OLD,
@@ -54,7 +53,7 @@ fn r36_what_a_reader_adopted_is_open_for_it_wherever_it_comes_later() {
             };
             b.stream.lease(&op, 1, 1).unwrap().1
         } else {
-            b.stream.merge_messages(&[Repaired { envelope, open, age_ms: 1 }], 1)
+            b.stream.merge_messages(&[Repaired { envelope, open, retained_from_ms: 0 }], 1)
         };
         b.commit(changes);
         (set.version, set.beginning) = (3, BTreeSet::new());
@@ -95,7 +94,7 @@ fn r36_a_starting_reader_reports_no_message_as_settled() {
     put(&of(2, &[OLD, S], &[S]), [&mut a, &mut b]);
     let changes = a.stream.adopt(1, S, &places, 0).unwrap();
     a.commit(changes);
-    let told = (b.stream.summary(1), b.stream.set().mark(), b.stream.keyed_facts(7, None, 9, 1));
+    let told = (b.stream.summary(1), b.stream.set().mark(), b.stream.keyed_facts(7, None, 9));
     let mut changes = a.stream.merge_settled(&told.0, 1);
     changes.extend(a.stream.merge_keyed(told.1, &told.2, 1));
     a.commit(changes);

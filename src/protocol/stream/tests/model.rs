@@ -45,7 +45,7 @@ struct Message {
     last: Option<Last>,
     /// The lease that the last one took the place of.
     before: Option<Last>,
-    /// The lease under which it was settled as a dead letter, until the next restart.
+    /// The lease under which it was settled as a dead letter.
     taken_by: Option<SettleItem>,
 }
 
@@ -61,6 +61,9 @@ fn pause_ms(failures: u32, by: &SettleItem) -> u64 {
         death: None,
         redrives: 0,
         redriven_ms: 0,
+        schedule: None,
+        changed_ms: 0,
+        is_move: false,
     };
     RULES.backoff_ms(failures, &attempt)
 }
@@ -182,6 +185,7 @@ impl Message {
                 self.settled = true;
                 self.taken_by = last.died.then_some(*item);
             }
+            SettleAction::Reschedule { .. } => unreachable!("only the broker reschedules"),
             SettleAction::Extend { duration_ms } => {
                 last.held = LeaseState::Until(now + duration_ms + duration_ms / 40);
                 last.is_extended = true;
@@ -379,7 +383,6 @@ impl Pair {
                 self.boot += 1;
                 self.bench.restart(Boot(self.boot), now);
                 for message in &mut self.model {
-                    message.taken_by = None;
                     let last = message.last.as_mut();
                     last.into_iter().for_each(|last| last.is_extended |= last.is_back);
                 }

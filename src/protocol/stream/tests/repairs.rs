@@ -52,7 +52,7 @@ fn r13_a_suspect_replica_does_not_report_a_keyed_message_as_settled() {
     b.restart(Boot(2), 2);
     b.stream.is_suspect = true;
     b.stream.begin_to_doubt();
-    let facts = b.stream.keyed_facts(7, None, 9, 1);
+    let facts = b.stream.keyed_facts(7, None, 9);
     assert!(a.stream.merge_keyed(b.stream.set().mark(), &facts, 1).is_empty());
     assert!(a.stream.is_open(Q, keyed));
 }
@@ -85,7 +85,7 @@ fn r13_g18_what_a_damaged_row_took_with_it_comes_again_and_what_is_settled_does_
     assert!(b.stream.doubted().is_empty() && !b.stream.summary(4).is_suspect);
     assert!(!b.stream.is_known(lost) && !b.stream.is_known(keyed) && b.stream.is_known(settled));
     assert_eq!(b.stream.lacks(&a.stream.summary(4)), DotSet::from_iter([lost]));
-    assert_eq!(b.stream.lacks_keyed(&a.stream.keyed_facts(7, None, 9, 4)).len(), 1);
+    assert_eq!(b.stream.lacks_keyed(&a.stream.keyed_facts(7, None, 9)).len(), 1);
 }
 
 /// Found by `src/protocol/tests/model`: the second vote on an acknowledgement came late. The message had been leased to
@@ -152,7 +152,7 @@ fn r36_two_sets_under_one_version_settle_nothing_for_each_other() {
     assert_ne!(theirs.clone().digest(), a.stream.summary(1).digest());
     assert!(a.stream.merge_settled(&theirs, 1).is_empty());
     assert!(a.stream.is_open(S, minted), "known there, and open for nobody there");
-    let facts = c.stream.keyed_facts(7, None, 9, 1);
+    let facts = c.stream.keyed_facts(7, None, 9);
     assert_eq!(facts.len(), 1);
     assert!(a.stream.merge_keyed(theirs.set, &facts, 1).is_empty());
     assert!(a.stream.is_open(S, keyed), "its key is known there, and it is open for nobody there");
@@ -170,7 +170,7 @@ fn f23_a_replica_takes_nothing_that_was_matched_on_a_newer_set() {
     let envelope = kept.unwrap().envelope;
     let op = store_op(vec![envelope.clone()]);
     assert_eq!(b.stream.store(&op, BOUNDS, 0, true).unwrap_err(), ReplicaRefusal::Behind);
-    let repaired = [Repaired { envelope, open: vec![S], age_ms: 0 }];
+    let repaired = [Repaired { envelope, open: vec![S], retained_from_ms: 0 }];
     assert!(b.stream.merge_messages(&repaired, 0).is_empty() && !b.stream.is_known(dot));
     // Once it has the set it takes the message, and the reader gets it.
     let changes = b.stream.merge_set(&set, &|_| rules(), 0);
@@ -207,7 +207,7 @@ fn a_filled_hole_goes_back_to_its_place() {
     assert_eq!(a.stream.pick(Q, 1, 0).len(), 1, "whoever opens it finds the hole");
     assert!(a.stream.note_hole(place));
     assert!(a.receive(1, 1_000, 1).is_empty());
-    let repaired = [Repaired { envelope: envelope(dot, 1), open: vec![Q], age_ms: 0 }];
+    let repaired = [Repaired { envelope: envelope(dot, 1), open: vec![Q], retained_from_ms: 0 }];
     let changes = a.stream.merge_messages(&repaired, 2);
     a.commit(changes);
     assert_eq!((a.stream.count_holes(), a.receive(1, 1_000, 3).len()), (0, 1));
@@ -226,7 +226,7 @@ fn r13_a_dead_letter_that_did_not_open_is_received_once_it_is_whole() {
     assert_eq!(a.stream.pick_dead(Q, 1).len(), 1, "whoever opens it finds the hole");
     assert!(a.stream.note_hole(place));
     assert!(a.stream.pick_dead(Q, 1).is_empty());
-    let repaired = [Repaired { envelope: envelope(dot, 1), open: vec![Q], age_ms: 0 }];
+    let repaired = [Repaired { envelope: envelope(dot, 1), open: vec![Q], retained_from_ms: 0 }];
     let changes = a.stream.merge_messages(&repaired, 3);
     a.commit(changes);
     assert_eq!(a.stream.pick_dead(Q, 1), [(place, None)]);
@@ -314,112 +314,31 @@ fn repair_brings_a_missed_failure_and_the_message_is_declared_dead() {
     assert_eq!(votes, [LeaseVote::Granted { receive_count: 0, failure_count: 1 }]);
 }
 
-/// Found by the simulation: a send and its repeat through a node whose wall clock is years ahead
-/// have stamps that are far apart, and are one message all the same.
-#[test]
-fn f1_f11_what_is_the_same_message_is_not_a_matter_of_wall_clocks() {
-    const YEARS_MS: u64 = 100_000_000_000;
-    let (mut a, mut b) = two(StreamKind::Queue, rules());
-    for bench in [&mut a, &mut b] {
-        bench.stream.remember_for(BOUNDS.dedup_ms);
-    }
-    let dot = Dot::Keyed(KeyedId([7; 16]));
-    for (bench, wall_ms) in [(&mut a, 1), (&mut b, YEARS_MS)] {
-        let op = store_op(vec![envelope(dot, wall_ms)]);
-        let (_, changes) = bench.stream.store(&op, BOUNDS, 0, true).unwrap();
-        bench.commit(changes);
-    }
-    let got = a.receive(1, 1_000, 1);
-    assert_eq!(a.settle(got[0], SettleAction::Ack, 2), SettleVote::Counted);
-    let (set, facts) = (a.stream.summary(3).set, a.stream.keyed_facts(7, None, 9, 3));
-    b.stream.merge_keyed(set, &facts, 3);
-    assert!(!b.stream.is_open(Q, dot), "it was acknowledged");
-    // When the window is over at the replica that tells of the key, a send far later is a new message.
-    let (mut c, _) = two(StreamKind::Queue, rules());
-    c.stream.remember_for(BOUNDS.dedup_ms);
-    let op = store_op(vec![envelope(dot, YEARS_MS)]);
-    c.stream.store(&op, BOUNDS, 0, true).unwrap();
-    let over = a.stream.keyed_facts(7, None, 9, BOUNDS.dedup_ms + 3);
-    c.stream.merge_keyed(set, &over, 3);
-    assert!(c.stream.is_open(Q, dot), "it is another message");
-}
-
-/// Found by the simulation: a message waited at a majority, and a replica that had missed it took a later
-/// one by its key, which the others refused. That replica handed out neither.
-#[test]
-fn f1_a_later_message_by_a_key_is_premature_as_long_as_the_earlier_one_waits() {
-    let (mut a, mut b) = two(StreamKind::Queue, rules());
-    let dot = Dot::Keyed(KeyedId([7; 16]));
-    let later = BOUNDS.dedup_ms + 1;
-    for (bench, wall_ms, content) in [(&mut a, 1, [1; 32]), (&mut b, 1 + later, [2; 32])] {
-        bench.stream.remember_for(BOUNDS.dedup_ms);
-        let header = Header { content_mac: content, ..head(dot, wall_ms) };
-        let (_, changes) =
-            bench.stream.store(&store_op(vec![sealed(header)]), BOUNDS, wall_ms, true).unwrap();
-        bench.commit(changes);
-    }
-    let waits = a.stream.keyed_facts(7, None, 9, 2 + later);
-    assert_eq!(
-        b.stream.premature(&waits, 2 + later).len(),
-        1,
-        "a majority has to say which stands"
-    );
-    let got = a.receive(1, 1_000, 2 + later);
-    assert_eq!(a.settle(got[0], SettleAction::Ack, 2 + later), SettleVote::Counted);
-    let over = a.stream.keyed_facts(7, None, 9, 3 + later);
-    assert!(b.stream.premature(&over, 3 + later).is_empty(), "the later one is another message");
-}
-
 /// A third replica is catching up: a message on its way to it is settled meanwhile, and forgotten by the
 /// others, as the third one does not have it.
 #[test]
 fn f1_what_was_on_its_way_when_all_called_it_settled_does_not_come_back() {
     let (mut a, mut c) = two(StreamKind::Queue, rules());
     let (id, now_ms) = (KeyedId([7; 16]), 5_000);
-    c.stream.remember_for(1_000);
     let envelope = envelope(Dot::Keyed(id), 1);
-    let place = (envelope.header.hlc, Dot::Keyed(id));
+    let window = envelope.header.dedup.unwrap();
     let (_, changes) = a.stream.store(&store_op(vec![envelope.clone()]), BOUNDS, 0, true).unwrap();
     a.commit(changes);
-    let late = Repaired { envelope, open: a.stream.open_for_whom(Dot::Keyed(id)), age_ms: now_ms };
+    let late =
+        Repaired { envelope, open: a.stream.open_for_whom(Dot::Keyed(id)), retained_from_ms: 0 };
     let got = a.receive(1, 1_000, 1);
     a.settle(got[0], SettleAction::Ack, 2);
-    assert_eq!(a.stream.retirable(now_ms, 9), [id]);
-    assert_eq!(c.stream.are_over(&[place], now_ms), [true]);
+    assert_eq!(a.stream.retirable(now_ms, 0, 9), [id]);
+    assert_eq!(a.stream.retirable(now_ms, now_ms, 9), [], "a request may still be on its way");
+    assert_eq!(c.stream.are_over(&[(id, window)], now_ms), [true]);
     let changes = a.stream.retire(&[id], now_ms);
     a.commit(changes);
     let changes = c.stream.merge_messages(std::slice::from_ref(&late), now_ms + 9_000);
     c.commit(changes);
-    let told = c.stream.keyed_facts(7, None, 9, now_ms + 9_000);
+    let told = c.stream.keyed_facts(7, None, 9);
     assert!(a.stream.lacks_keyed(&told).is_empty(), "{told:?}");
-    // Nor is a later message under the same key held up.
-    assert!(!c.stream.is_denied(id, head(Dot::Keyed(id), 1_000_000).hlc, now_ms + 9_000));
     // Long after that no copy is on its way any more.
     assert!(!c.stream.merge_messages(&[late], now_ms + 60_000).is_empty());
-}
-
-/// The rows of the purged message are still to be swept. The next send was once answered as a repeat of it.
-#[test]
-fn f1_after_a_purge_a_key_is_free_once_its_window_is_over() {
-    let mut a = Bench::new();
-    let dot = Dot::Keyed(KeyedId([7; 16]));
-    let send = |a: &mut Bench, at_ms| a.send_with(at_ms, at_ms, |header| header.dot = dot);
-    let purge = |a: &mut Bench| {
-        let (count, changes) = a.stream.purge(1, Q, &DotSet::from_iter([dot]), 0).unwrap();
-        a.commit(changes);
-        count
-    };
-    send(&mut a, 1);
-    assert_eq!(purge(&mut a), 1);
-    let all = a.stream.to_sweep(Q);
-    send(&mut a, 2 * BOUNDS.dedup_ms);
-    assert_eq!((a.stream.count(), a.messages.len()), (1, 1));
-    // The sweep that began before concerns neither the second message nor its purge.
-    assert_eq!(purge(&mut a), 1);
-    let changes = a.stream.swept(Q, &all);
-    a.commit(changes);
-    a.restart(Boot(2), 2 * BOUNDS.dedup_ms);
-    assert_eq!(a.stream.count(), 0, "what was purged stays purged");
 }
 
 #[test]
@@ -440,32 +359,16 @@ fn r24_what_is_known_of_an_idle_stream_is_taken_over_at_once() {
     assert_eq!(b.stream.merge_idle(&idle, 1), None, "something is here");
 }
 
-/// The sweep has removed the row of the purged message, but not yet recorded that on the disk: the next
-/// message would be taken for the purged one.
-#[test]
-fn f1_what_is_sent_by_a_purged_key_during_the_sweep_is_there_after_a_restart() {
-    let mut a = Bench::new();
-    let dot = Dot::Keyed(KeyedId([7; 16]));
-    a.send_with(1, 1, |header| header.dot = dot);
-    let place = *a.messages.keys().next().unwrap();
-    let (_, changes) = a.stream.purge(1, Q, &DotSet::from_iter([dot]), 1).unwrap();
-    a.commit(changes);
-    let changes = a.stream.sweep(Q, &[place]);
-    a.commit(changes);
-    let later_ms = 2 * BOUNDS.dedup_ms;
-    a.send_with(later_ms, later_ms, |header| header.dot = dot);
-    a.restart(Boot(2), later_ms);
-    assert_eq!(a.stream.count(), 1);
-}
-
 /// A lease request with the payload is still on its way when the other replicas forget the settled message.
 #[test]
 fn f1_a_late_lease_request_does_not_bring_back_a_message_that_was_reported_as_over() {
     let mut bench = Bench::new();
-    bench.stream.remember_for(BOUNDS.dedup_ms);
     let envelope = envelope(Dot::Keyed(KeyedId([7; 16])), 1);
     let place = (envelope.header.hlc, envelope.header.dot);
-    assert_eq!(bench.stream.are_over(&[place], 5_000), [true]);
+    assert_eq!(
+        bench.stream.are_over(&[(KeyedId([7; 16]), envelope.header.dedup.unwrap())], 5_000),
+        [true]
+    );
     let late = LeaseOp {
         header: header(1),
         reader: Q,

@@ -16,7 +16,7 @@ use tertulia_base::ids::RequesterId;
 mod contents;
 mod gate;
 mod healing;
-mod purges;
+mod moves;
 mod redrives;
 mod withdrawing;
 
@@ -89,6 +89,8 @@ struct Cluster {
     fences: std::collections::BTreeMap<Dot, u64>,
     /// What each replica has told of the nodes' boots, at its own time.
     lives: [Option<Lives>; 3],
+    /// The replica that does not respond when repair resolves a conflict.
+    away: Option<usize>,
 }
 
 fn reached(at: Option<usize>, mask: u8) -> impl Iterator<Item = usize> {
@@ -99,11 +101,9 @@ impl Cluster {
     fn new() -> Self {
         let rules = Rules { max_failures: 2, ..rules() };
         let nodes = (1..=3).map(NodeId);
-        let mut replicas: Vec<Bench> =
+        let replicas: Vec<Bench> =
             nodes.map(|me| Bench::at(me, StreamKind::Queue, rules)).collect();
-        replicas.iter_mut().for_each(|bench| {
-            bench.stream.remember_for(BOUNDS.dedup_ms);
-        });
+
         Self {
             replicas,
             boots: [1; 3],
@@ -117,15 +117,17 @@ impl Cluster {
             maybe_done: BTreeSet::new(),
             fences: std::collections::BTreeMap::new(),
             lives: [const { None }; 3],
+            away: None,
         }
     }
 
     /// Forgets keyed messages that are over at all replicas.
     fn retire(&mut self, at: usize) {
         let now_ms = self.now_ms;
-        let mut ids = self.replicas[at].stream.retirable(now_ms, 100);
+        let mut ids = self.replicas[at].stream.retirable(now_ms, 0, 100);
         for n in reached(None, 7).filter(|n| *n != at) {
-            let mut settled = self.replicas[n].stream.are_settled(&ids).into_iter();
+            let windows = self.replicas[at].stream.windows(&ids);
+            let mut settled = self.replicas[n].stream.are_over(&windows, now_ms).into_iter();
             ids.retain(|_| settled.next().unwrap());
         }
         let changes = self.replicas[at].stream.retire(&ids, now_ms);
@@ -146,7 +148,7 @@ impl Cluster {
             let op = store_op(vec![message.clone()]);
             let stored = self.replicas[n].stream.store(&op, BOUNDS, self.now_ms, true);
             if let Ok((vote, changes)) = stored {
-                votes += usize::from(vote[0] != StoreVote::OtherContent);
+                votes += usize::from(!matches!(vote[0], StoreVote::KeyTaken { .. }));
                 self.replicas[n].commit(changes);
             }
         }
@@ -161,8 +163,6 @@ impl Cluster {
         let requester = RequesterId((u128::from(self.requests)).to_be_bytes());
         let counter = self.replicas[at].stream.next_counter(Q);
         let kept = self.kept(at, place);
-        let age_ms = kept.as_ref().map_or(0, |kept| self.now_ms - kept.received_ms);
-        let content_mac = self.replicas[at].stream.content_mac(place.1);
         let payload = kept.map(|kept| kept.envelope);
         let failures = self.replicas[at].stream.failures(Q, place.1, self.now_ms);
         let (mut votes, mut counts, mut exhausted) = (0, (0, 0), (0, 0));
@@ -176,7 +176,7 @@ impl Cluster {
                 purpose,
                 counter,
                 duration_ms: LEASE_MS,
-                dots: vec![LeaseDot { place, envelope, age_ms, content_mac, open: Vec::new() }],
+                dots: vec![LeaseDot { place, envelope, open: Vec::new(), retained_from_ms: 0 }],
                 failures: vec![failures],
             };
             let mut answer = self.lease_at(n, &ask(None));
@@ -296,8 +296,8 @@ impl Cluster {
         self.replicas[at].commit(changes);
         let mut wanted = self.replicas[at].stream.lacks(&theirs);
         for bucket in 0..=255 {
-            let facts = self.replicas[from].stream.keyed_facts(bucket, None, 100, now_ms);
-            self.settle_contents(at, &facts);
+            let facts = self.replicas[from].stream.keyed_facts(bucket, None, 100);
+            self.resolve_conflicts(at, &facts);
             let now_ms = self.now_ms;
             let changes = self.replicas[at].stream.merge_keyed(theirs.set, &facts, now_ms);
             self.replicas[at].commit(changes);
@@ -311,8 +311,8 @@ impl Cluster {
             if open.is_empty() {
                 continue;
             }
-            let age_ms = now_ms - kept.received_ms;
-            let repaired = Repaired { envelope: kept.envelope, open, age_ms };
+
+            let repaired = Repaired { envelope: kept.envelope, open, retained_from_ms: 0 };
             let changes = self.replicas[at].stream.merge_messages(&[repaired], now_ms);
             self.replicas[at].commit(changes);
         }
@@ -425,7 +425,6 @@ impl Cluster {
                 self.boots[at] += 1;
                 let now_ms = self.now_ms;
                 self.replicas[at].restart(Boot(self.boots[at]), now_ms);
-                self.replicas[at].stream.remember_for(BOUNDS.dedup_ms);
             }
             Step::TellLives { at } => self.lives[at] = self.replicas[at].stream.lives(None),
             Step::EndLives { reach } => self.end_lives(reach),

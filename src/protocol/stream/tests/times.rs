@@ -1,75 +1,120 @@
-//! Delay, time to live and retention of a message that was stored elsewhere before it came here.
+//! Delays, TTLs and retention across copies, reboots and steps of the clock [F11].
+
 use super::bench::*;
 use crate::lease::Hold;
 use crate::message::envelope::{Header, Kept};
-use crate::op::{LeaseDot, LeaseOp, LeaseVote, Purpose};
 use crate::stream::*;
+use crate::time::{ClockOffset, SKEW_MS};
 
 const HOUR_MS: u64 = 3_600_000;
-const NOW_MS: u64 = 100 * HOUR_MS;
+const SKEW: u64 = SKEW_MS.unsigned_abs();
+/// When the messages are sent, on the cluster clock.
+const SENT_MS: u64 = 1_000 * HOUR_MS;
 const DOT: Dot = Dot::Minted { node: NodeId(2), boot: BOOT, seq: 1 };
 
-/// A replica that has got a message of that age by repair.
-fn brought(age_ms: u64, edit: impl FnOnce(&mut Header)) -> (Bench, Place) {
+/// A message with a delay of 12 hours and a TTL of 20.
+fn header() -> Header {
+    Header { delay_ms: 12 * HOUR_MS, ttl_ms: 20 * HOUR_MS, ..head(DOT, SENT_MS) }
+}
+
+impl Bench {
+    /// The state of the message at a reading of the service clock, `age_ms` after its send by the cluster clock.
+    fn state(&mut self, now_ms: u64, age_ms: i64) -> Standing {
+        let wall_ms = SENT_MS.saturating_add_signed(age_ms);
+        self.stream.set_clock(ClockOffset::between(now_ms, wall_ms), now_ms);
+        self.stream.wake(Q, now_ms);
+        let standing = self.stream.standing(Q, (header().hlc, DOT), now_ms);
+        assert_eq!(self.stream.counts(Q).delayed, u64::from(standing == Standing::Delayed));
+        assert_eq!(self.stream.has_doomed(Q), standing == Standing::Expired);
+        standing
+    }
+
+    fn retained_until_ms(&self, retention_ms: u64) -> u64 {
+        let kept = Kept::from_bytes(self.messages.values().next().unwrap()).unwrap();
+        self.stream.expires_ms(Q, &kept, retention_ms)
+    }
+}
+
+/// A replica that stores the message when it is sent, at 0 on its service clock.
+fn witness(header: Header) -> Bench {
     let mut bench = Bench::new();
-    let mut header = head(DOT, 1);
-    edit(&mut header);
-    let place = (header.hlc, DOT);
-    let repaired = [Repaired { envelope: sealed(header), open: vec![Q], age_ms }];
-    let changes = bench.stream.merge_messages(&repaired, NOW_MS);
+    bench.state(0, 0);
+    bench.bring(sealed(header), 0);
+    bench
+}
+
+fn hours(count: i64) -> i64 {
+    count * HOUR_MS.cast_signed()
+}
+
+#[test]
+fn f11_a_new_node_keeps_the_deadlines_of_a_message_that_is_older_than_it() {
+    let mut bench = Bench::new();
+    bench.state(0, hours(10));
+    let changes = bench.stream.merge_messages(
+        &[Repaired { envelope: sealed(header()), open: vec![Q], retained_from_ms: 0 }],
+        0,
+    );
     bench.commit(changes);
-    (bench, place)
+    assert_eq!(bench.retained_until_ms(HOUR_MS), 3 * HOUR_MS + SKEW);
+    assert_eq!(bench.state(2 * HOUR_MS, hours(12)), Standing::Delayed);
+    assert_eq!(bench.state(2 * HOUR_MS + SKEW, hours(12) + SKEW_MS), Standing::Ready);
+    assert_eq!(bench.state(10 * HOUR_MS + SKEW, hours(20) + SKEW_MS), Standing::Expired);
 }
 
 #[test]
-fn f11_of_one_report_a_fiftieth_and_a_second_do_not_count_for_a_delay() {
-    let (mut bench, place) = brought(10 * HOUR_MS, |header| header.delay_ms = 12 * HOUR_MS);
-    let due_ms = NOW_MS + 2 * HOUR_MS + HOUR_MS / 5 + 1_000;
-    let mut standing = |now_ms| {
-        bench.stream.wake(Q, now_ms);
-        bench.stream.standing(Q, place, now_ms)
+fn f11_a_step_of_the_clock_does_not_shorten_the_retention_of_later_copies() {
+    let mut old = witness(Header { ttl_ms: 0, ..header() });
+    old.state(HOUR_MS, hours(900));
+    let kept = Kept::from_bytes(old.messages.values().next().unwrap()).unwrap();
+    let retained_from_ms = old.stream.retained_from_ms(&kept);
+    let mut new = Bench::new();
+    new.state(0, hours(900));
+    let copy = Repaired { envelope: kept.envelope, open: vec![Q], retained_from_ms };
+    let changes = new.stream.merge_messages(&[copy], 0);
+    new.commit(changes);
+    assert_eq!(new.retained_until_ms(HOUR_MS), old.retained_until_ms(HOUR_MS) - HOUR_MS);
+}
+
+#[test]
+fn f11_the_time_for_which_a_machine_was_off_counts_for_delays_and_ttls() {
+    let mut bench = witness(header());
+    bench.restart(Boot(2), 5);
+    assert_eq!(bench.state(5, hours(11)), Standing::Delayed);
+    assert_eq!(bench.state(5, hours(13)), Standing::Ready);
+    assert_eq!(bench.state(5, hours(21)), Standing::Expired);
+}
+
+#[test]
+fn f11_a_clock_that_is_set_back_postpones_nothing() {
+    let mut bench = witness(header());
+    assert_eq!(bench.state(12 * HOUR_MS - 1, hours(-900)), Standing::Delayed);
+    assert_eq!(bench.state(12 * HOUR_MS, hours(-900)), Standing::Ready);
+    assert_eq!(bench.state(20 * HOUR_MS, hours(-900)), Standing::Expired);
+}
+
+#[test]
+fn f11_deadlines_recover_when_a_clock_that_was_ahead_is_corrected() {
+    let mut bench = witness(header());
+    assert_eq!(bench.state(1, hours(900)), Standing::Expired);
+    assert_eq!(bench.state(2, 2), Standing::Delayed);
+    assert_eq!(bench.state(20 * HOUR_MS, hours(20)), Standing::Expired);
+}
+
+#[test]
+fn f11_no_step_of_the_clock_shortens_the_retention_of_a_message_or_a_dead_letter() {
+    let mut bench = witness(head(DOT, SENT_MS));
+    bench.state(1, hours(90_000));
+    assert_eq!(bench.retained_until_ms(HOUR_MS), HOUR_MS);
+    bench.stream.set_clock(ClockOffset::default(), 50);
+    let lease = bench.receive(1, 1_000, 50)[0];
+    let poison = crate::op::SettleAction::Release {
+        outcome: crate::op::ReleaseOutcome::Poison,
+        delay_ms: None,
     };
-    assert_eq!(standing(due_ms - 1), Standing::Delayed);
-    assert_eq!(standing(due_ms), Standing::Ready);
-    // A reported age of less than a second does not count.
-    let (bench, place) = brought(900, |header| header.delay_ms = 1_000);
-    assert_eq!(bench.stream.standing(Q, place, NOW_MS + 999), Standing::Delayed);
-}
-
-#[test]
-fn r22_ttl_and_retention_go_on_in_full_over_a_restart() {
-    let (mut bench, place) = brought(10 * HOUR_MS, |header| header.ttl_ms = 12 * HOUR_MS);
-    let end_ms = NOW_MS + 2 * HOUR_MS;
-    assert_eq!(bench.stream.standing(Q, place, end_ms - 1), Standing::Ready);
-    assert_eq!(bench.stream.standing(Q, place, end_ms), Standing::Expired);
-    bench.restart(Boot(2), NOW_MS);
-    assert_eq!(bench.stream.standing(Q, place, end_ms), Standing::Expired);
-    let kept = Kept::from_bytes(&bench.messages[&place]).unwrap();
-    assert_eq!(kept.ends_ms(20 * HOUR_MS), end_ms);
-    // What is over stays over, even if the message is older than this replica's clock.
-    let (bench, place) = brought(NOW_MS * 2, |header| header.ttl_ms = HOUR_MS);
-    assert_eq!(bench.stream.standing(Q, place, NOW_MS), Standing::Expired);
-}
-
-#[test]
-fn r22_the_payload_of_a_lease_brings_its_age_along() {
-    let mut bench = Bench::new();
-    let header = Header { delay_ms: HOUR_MS, ..head(DOT, 1) };
-    let (place, envelope) = ((header.hlc, DOT), Some(sealed(header)));
-    let dot = |age_ms| LeaseDot { place, envelope, age_ms, content_mac: None, open: Vec::new() };
-    let op = LeaseOp {
-        header: super::bench::header(1),
-        reader: Q,
-        requester: tertulia_base::ids::RequesterId([1; 16]),
-        holder: "bob".into(),
-        purpose: Purpose::Deliver,
-        counter: 1,
-        duration_ms: 1_000,
-        dots: vec![dot(2 * HOUR_MS)],
-        failures: vec![(0, 0)],
-    };
-    let (votes, _) = bench.stream.lease(&op, NOW_MS, NOW_MS).unwrap();
-    assert!(matches!(votes[0], LeaseVote::Granted { .. }), "{votes:?}");
+    bench.settle(lease, poison, 60);
+    bench.state(70, hours(90_000));
+    assert_eq!(bench.retained_until_ms(HOUR_MS), HOUR_MS + 60);
 }
 
 #[test]
@@ -87,8 +132,11 @@ fn what_others_have_under_lease_is_left_alone_and_comes_back() {
         death: None,
         redrives: 0,
         redriven_ms: 0,
+        schedule: None,
+        changed_ms: 0,
+        is_move: false,
     };
-    let theirs = Leases { top: 7, now_ms: 500, attempts: vec![attempt] };
+    let theirs = Leases { top: 7, moved: 0, now_ms: 500, attempts: vec![attempt] };
     bench.stream.leave_to_others(Q, &theirs, 2_000, 10);
     let mut heads = |now_ms| {
         let picked = bench.stream.pick(Q, 2, now_ms);

@@ -45,7 +45,7 @@ fn place(number: u8) -> Place {
 
 fn copy(number: u8) -> Place {
     let (hlc, dot) = place(number);
-    (hlc, dot.copied_by(LINK, 1, &[0; 32]))
+    (hlc, dot.copied_by(LINK, 1))
 }
 
 fn copies() -> Origin {

@@ -1,163 +1,177 @@
-//! Operations on the message of one key, for models that send it more than once.
+//! Operations on the messages of one key.
 
-use super::streams::{Deed, Q, TICK_MS, lease, message, settle, store};
+use super::streams::{Deed, Q, TICK_MS, lease, settle, store};
 use super::three;
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::NodeId;
-use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_base::ids::{NodeId, UserId};
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
+use tertulia_protocol::message::envelope::{Envelope, Header};
 use tertulia_protocol::op::{LeaseDot, LeaseVote, SettleAction, SettleVote, StoreVote};
-use tertulia_protocol::stream::{KeyedFact, Place, Repaired, Stream, decided_content};
+use tertulia_protocol::stream::{Holders, Holding, Identity, KeyedFact, Place, Repaired, Stream};
 
-/// The content that is sent through each node.
-pub(crate) const CONTENTS: [u8; 3] = [1, 1, 2];
-/// The send that uses the key again when its window is over.
-pub(crate) const ANEW: u8 = 3;
-const KEY: KeyedId = KeyedId([7; 16]);
+/// A send: its number in [`SENDS`].
+pub(crate) type Send = u8;
 
-/// What a replica knows of the key: the send whose stamp it has, the content, how old it is in ms, and
-/// whether the message is open.
-pub(crate) type Fact = (u8, u8, u64, bool);
+/// The content of each send, and its time in ms. A window lasts one tick.
+const SENDS: [(u8, u64); 5] = [(1, 900), (1, 950), (1, 1_100), (2, 950), (1, 5_000)];
+pub(crate) const FIRST: Send = 0;
+/// A retry in the same period, which gets the same name.
+pub(crate) const RETRY: Send = 1;
+/// A retry in the next period, through a node that missed the first attempt.
+pub(crate) const LATE_RETRY: Send = 2;
+pub(crate) const OTHER_CONTENT: Send = 3;
+/// The same content, after the window.
+pub(crate) const REUSE: Send = 4;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Keyed {
-    Store(u8),
-    /// Leases the message, if it is ready here, to the receive of that number.
-    Pick(u8),
-    /// Leases the copy of a send to a receive: the receive, its counter, and the send.
-    Lease(u8, u8, u8),
-    Ack(u8, u8, u8),
-    Tell,
-    /// Merges what another replica has told. With the third replica's content, if it can be asked.
-    Hear(Fact, Option<Option<u8>>),
-    /// Forgets the key, as no other replica has the message open.
-    Retire,
+/// Whether two sends are to be one message.
+pub(crate) fn is_same(one: Send, other: Send) -> bool {
+    SENDS[usize::from(one)].0 == SENDS[usize::from(other)].0 && window(one).overlaps(&window(other))
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Said {
-    pub is_yes: bool,
-    pub was_known: bool,
-    /// An earlier message still waits under the key.
-    pub is_earlier: bool,
-    pub counter: u8,
-    pub send: u8,
-    pub fact: Option<Fact>,
+/// What a replica has, as masks of sends. A message counts for the send whose stamp it has there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Holdings {
+    pub held: u8,
+    pub open: u8,
+    delivered: u8,
 }
 
 /// The number of the receive that has the message, its counter, and the send whose copy it has.
-pub(crate) type Lease = (u8, u8, u8);
+pub(crate) type Lease = (u8, u8, Send);
 
-/// A receive finds the message at one replica and asks others for it. Returns the replicas that granted it,
-/// and the lease.
-pub(crate) fn receive(
-    mut run: impl FnMut(u8, Keyed) -> Said,
-    receive: u8,
-    (at, others): (u8, u8),
-) -> Option<(u8, Lease)> {
-    let Said { is_yes: true, counter, send, .. } = run(at, Keyed::Pick(receive)) else {
-        return None;
-    };
-    let mut granted = 1 << at;
-    for other in (0..8).filter(|other| others >> other & 1 == 1) {
-        let said = run(other, Keyed::Lease(receive, counter, send));
-        granted |= u8::from(said.is_yes) << other;
-    }
-    Some((granted, (receive, counter, send)))
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Keyed {
+    Store(Send),
+    /// Leases the first ready message to the receive of that number.
+    Pick(u8),
+    Lease(Lease),
+    Ack(Lease),
+    Report,
+    /// Repairs from another replica. With the sends that the third one holds, if it responds.
+    Repair(Holdings, Option<u8>),
+    /// Whether another replica may forget the message of a send.
+    IsOver(Send),
+    Retire(Send),
 }
 
-fn place(send: u8) -> Place {
-    let node = NodeId(send.into());
-    let wall_ms = if send == ANEW { 5 * TICK_MS } else { node.0 };
-    (Hlc { wall_ms, logical: 0, node }, Dot::Keyed(KEY))
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Response {
+    pub is_yes: bool,
+    pub was_known: bool,
+    pub lease: Lease,
+    pub holdings: Holdings,
 }
 
-fn content(send: u8) -> u8 {
-    CONTENTS.get(usize::from(send)).copied().unwrap_or(CONTENTS[0])
+fn window(send: Send) -> DedupWindow {
+    DedupWindow::new(DedupKey([7; 16]), SENDS[usize::from(send)].1, TICK_MS)
 }
 
-fn grant(stream: &mut Stream, (receive, counter, send): (u8, u8, u8), now_ms: u64) -> Said {
-    let message = message(place(send), content(send));
-    let content_mac = Some(message.header.content_mac);
-    let mut ask = |envelope| {
-        let dot = LeaseDot {
-            place: place(send),
-            envelope,
-            age_ms: now_ms,
-            content_mac,
-            open: Vec::new(),
-        };
+fn name(send: Send) -> KeyedId {
+    window(send).name(&[SENDS[usize::from(send)].0; 32])
+}
+
+fn place(send: Send) -> Place {
+    let hlc = Hlc { wall_ms: window(send).from_ms, logical: 0, node: NodeId(send.into()) };
+    (hlc, Dot::Keyed(name(send)))
+}
+
+fn message(send: Send) -> Arc<Envelope> {
+    let content = SENDS[usize::from(send)].0;
+    let header = Header::plain(place(send), UserId([0; 16]), [content; 32]);
+    let header = Header { dedup: Some(window(send)), ..header };
+    Arc::new(Envelope { header, nonce: [0; 12], sealed: vec![content].into(), original: None })
+}
+
+pub(crate) fn sends(mask: u8) -> impl Iterator<Item = Send> {
+    (0..8).filter(move |send| mask >> send & 1 == 1)
+}
+
+fn grant(stream: &mut Stream, (receive, counter, send): Lease, now_ms: u64) -> Response {
+    let mut request = |envelope| {
+        let dot = LeaseDot { envelope, ..LeaseDot::bare(place(send)) };
         lease(stream, (receive, counter), vec![dot], now_ms)[0]
     };
-    let vote = match ask(None) {
-        LeaseVote::NeedsPayload => ask(Some(message)),
+    let vote = match request(None) {
+        LeaseVote::NeedsPayload => request(Some(message(send))),
         vote => vote,
     };
-    Said { is_yes: matches!(vote, LeaseVote::Granted { .. }), counter, send, ..Said::default() }
+    let is_yes = matches!(vote, LeaseVote::Granted { .. });
+    Response { is_yes, lease: (receive, counter, send), ..Response::default() }
 }
 
-fn hear(stream: &mut Stream, told: Fact, third: Option<Option<u8>>, now_ms: u64) {
-    let (send, content, age_ms, is_open) = told;
-    let (hlc, open) = (place(send).0, if is_open { vec![Q] } else { Vec::new() });
-    let content_mac = [content; 32];
-    let fact = KeyedFact { id: KEY, content_mac, hlc, original: None, open, age_ms, matched: 0 };
-    for (id, own) in stream.disputed(std::slice::from_ref(&fact), now_ms) {
-        let mut told = BTreeMap::from([(NodeId(0), Some(own)), (NodeId(1), Some(content_mac))]);
-        told.extend(third.map(|content| (NodeId(2), content.map(|it| [it; 32]))));
-        if let Some(decided) = decided_content(&three(), &told) {
-            stream.give_up_content(id, (own, decided), now_ms);
-        }
+fn report(stream: &Stream) -> Holdings {
+    let mut holdings = Holdings::default();
+    for fact in (0..=255).flat_map(|bucket| stream.keyed_facts(bucket, None, 9)) {
+        let bit = 1 << fact.identity.hlc.node.0;
+        holdings.held |= bit;
+        holdings.open |= if fact.open.is_empty() { 0 } else { bit };
+        holdings.delivered |= if fact.is_delivered { bit } else { 0 };
     }
-    let set = stream.set().mark();
-    stream.merge_keyed(set, std::slice::from_ref(&fact), now_ms);
-    if !stream.lacks_keyed(std::slice::from_ref(&fact)).is_empty() {
-        let envelope = message(place(send), content);
-        stream.merge_messages(&[Repaired { envelope, open: fact.open, age_ms }], now_ms);
+    holdings
+}
+
+fn repair(stream: &mut Stream, theirs: Holdings, third: Option<u8>, now_ms: u64) {
+    for send in sends(theirs.held) {
+        let (id, envelope) = (name(send), message(send));
+        let open = if theirs.open >> send & 1 == 1 { vec![Q] } else { Vec::new() };
+        let (identity, is_delivered) =
+            (Identity::of(id, &envelope), theirs.delivered >> send & 1 == 1);
+        let facts = [KeyedFact { id, identity, open: open.clone(), is_delivered }];
+        for conflict in stream.conflicts(&facts) {
+            let holds = |mask, id| sends(mask).any(|send| name(send) == id);
+            let masks = [report(stream).held, theirs.held].into_iter().chain(third);
+            let holding = |mask| match (holds(mask, conflict.own), holds(mask, conflict.theirs)) {
+                (true, true) => Holding::Both,
+                (true, false) => Holding::Own,
+                (false, true) => Holding::Theirs,
+                (false, false) if mask != 0 => Holding::Another,
+                (false, false) => Holding::Nothing,
+            };
+            let holders: Holders = (0..).map(NodeId).zip(masks.map(holding)).collect();
+            stream.resolve_conflict(conflict, conflict.resolve(&three(), &holders), now_ms);
+        }
+        stream.merge_keyed(stream.set().mark(), &facts, now_ms);
+        if !stream.lacks_keyed(&facts).is_empty() {
+            stream.merge_messages(&[Repaired { envelope, open, retained_from_ms: 0 }], now_ms);
+        }
     }
 }
 
 impl Deed for Keyed {
-    type Answer = Said;
+    type Answer = Response;
 
-    fn run(self, stream: &mut Stream, now_ms: u64) -> Said {
-        let mut said = Said::default();
+    fn run(self, stream: &mut Stream, now_ms: u64) -> Response {
+        let mut response = Response::default();
         match self {
             Self::Store(send) => {
-                let vote = store(stream, message(place(send), content(send)), now_ms);
-                said.is_earlier = vote == StoreVote::Earlier;
-                said.is_yes = vote != StoreVote::OtherContent && !said.is_earlier;
-                said.was_known = vote == StoreVote::Known;
+                let vote = store(stream, message(send), now_ms);
+                response.is_yes = !matches!(vote, StoreVote::KeyTaken { .. });
+                response.was_known = vote == StoreVote::Known;
             }
             Self::Pick(receive) => {
                 if let Some(((hlc, _), _)) = stream.pick(Q, 1, now_ms).pop() {
                     let counter = stream.next_counter(Q).try_into().unwrap();
-                    let send = hlc.node.0.try_into().unwrap();
-                    return grant(stream, (receive, counter, send), now_ms);
+                    return grant(
+                        stream,
+                        (receive, counter, hlc.node.0.try_into().unwrap()),
+                        now_ms,
+                    );
                 }
             }
-            Self::Lease(receive, counter, send) => {
-                return grant(stream, (receive, counter, send), now_ms);
-            }
-            Self::Ack(receive, counter, send) => {
+            Self::Lease(lease) => return grant(stream, lease, now_ms),
+            Self::Ack((receive, counter, send)) => {
                 let (ballot, place) = ((receive, counter), std::iter::once(place(send)));
                 let votes = settle(stream, ballot, place, SettleAction::Ack, now_ms);
-                said.is_yes = votes[0] == SettleVote::Counted;
+                response.is_yes = votes[0] == SettleVote::Counted;
             }
-            Self::Tell => {
-                let facts = stream.keyed_facts(KEY.0[0], None, 1, now_ms);
-                let of = |it: &KeyedFact| {
-                    let send = it.hlc.node.0.try_into().unwrap();
-                    (send, it.content_mac[0], it.age_ms, !it.open.is_empty())
-                };
-                said.fact = facts.first().map(of);
-                said.is_yes = stream.are_settled(&[KEY])[0];
+            Self::Report => response.holdings = report(stream),
+            Self::Repair(theirs, third) => repair(stream, theirs, third, now_ms),
+            Self::IsOver(send) => {
+                response.is_yes = stream.are_over(&[(name(send), window(send))], now_ms)[0]
             }
-            Self::Hear(told, third) => hear(stream, told, third, now_ms),
-            Self::Retire => {
-                let ids = stream.retirable(now_ms, 1);
-                stream.retire(&ids, now_ms);
-            }
+            Self::Retire(send) => _ = stream.retire(&[name(send)], now_ms),
         }
-        said
+        response
     }
 }

@@ -133,6 +133,9 @@ fn attempt((client, counter, until): Last) -> Attempt {
         death: None,
         redrives,
         redriven_ms: 0,
+        schedule: None,
+        changed_ms: 0,
+        is_move: false,
     }
 }
 

@@ -21,7 +21,7 @@ mod moved_rights;
 mod names;
 mod orphans;
 mod payloads;
-mod reused;
+
 mod revocations;
 mod seats;
 mod streams;

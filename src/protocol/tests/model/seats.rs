@@ -254,6 +254,9 @@ fn attempt(client: u8) -> Attempt {
         death: None,
         redrives,
         redriven_ms: 0,
+        schedule: None,
+        changed_ms: 0,
+        is_move: false,
     }
 }
 

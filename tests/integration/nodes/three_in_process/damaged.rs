@@ -3,7 +3,6 @@
 use super::{LEASE_MS, Three, content, eventually};
 use std::time::Duration;
 use tertulia_base::limits::OPERATION_TIME;
-use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::receive::ReceiveError;
 use tertulia_replication::operations::send::{Outgoing, Stored};
@@ -41,9 +40,9 @@ async fn g19_a_damaged_row_of_any_table_stops_nothing() {
     for table in tables {
         let three = Three::start().await;
         let dispatcher = three.sides().0[0];
-        let keyed = Some(Dot::Keyed(KeyedId([1; 16])));
+
         let late = Outgoing { delay_ms: 60_000, ..Outgoing::plain(content("later")) };
-        let named = Outgoing { named: keyed, ..Outgoing::plain(content("named")) };
+        let named = super::keyed("k", "named");
         let plain = Outgoing::plain(content("plain"));
         three.send_all_at(dispatcher, vec![named, plain, late]).await;
         // One message is leased, and one has failed.

@@ -13,9 +13,8 @@ async fn g1_g8_sends_that_come_at_once_keep_their_senders_keys_and_outcomes() {
     // The last two repeat a key from the middle: one with its content, one with another.
     let sends = (0..20).map(|user| (user, user)).chain([(10, 10), (10, 99)]);
     let send = |(user, text): (u8, u8)| {
-        let named = Dot::keyed(Generation([1; 16]), UserId([user; 16]), SendKey::Dedup("key"));
         let message = Outgoing::plain(content(&format!("user-{text}")));
-        three.send_by(user, Outgoing { named: Some(named), ..message })
+        three.send_by(user, Outgoing { dedup: key_of(user, "key"), ..message })
     };
     let stored = join_all(sends.map(send)).await;
     let is_new = |stored: &Stored| matches!(stored, Stored::Done { is_duplicate: false, .. });
@@ -71,11 +70,14 @@ async fn g19_an_acknowledgement_does_not_wait_for_a_lost_one_in_its_batch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_a_send_does_not_wait_for_a_disputed_one_in_its_batch() {
     let three = Three::start().await;
-    let key = |user: u8| Dot::keyed(Generation([1; 16]), UserId([user; 16]), SendKey::Dedup("key"));
     let send = |user: u8| {
-        three.send_by(user, Outgoing { named: Some(key(user)), ..Outgoing::plain(content("new")) })
+        three.send_by(
+            user,
+            Outgoing { dedup: key_of(user, "key"), ..Outgoing::plain(content("new")) },
+        )
     };
-    three.store_only_at(1, key(9)).await;
+    let Some(Dedup::Key(key)) = key_of(9, "key") else { unreachable!() };
+    three.occupy_key_at(1, key).await;
     three.hold(2);
     let good = Box::pin(join_all((0..9).map(send)));
     let Either::Left((good, disputed)) = select(good, Box::pin(send(9))).await else {

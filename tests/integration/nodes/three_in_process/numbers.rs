@@ -83,5 +83,16 @@ async fn r13_a_look_that_meets_a_damaged_message_has_it_mended() {
     let three = Three::start().await;
     let dot = Dot::Minted { node: NodeId(2), boot: Boot(1), seq: 1 };
     assert!(matches!(three.store_only_at(0, dot).await, Answer::Stored(_)));
-    assert_eq!((three.browse_at(0).await, three.holes(0).await), (0, 1));
+    assert!(three.browse_at(0).await.is_err(), "the listing would be incomplete");
+    assert_eq!(three.holes(0).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f27_a_listing_through_a_replica_that_was_away_is_complete_or_fails() {
+    let three = Three::start().await;
+    three.kill(2);
+    three.send("one", false).await;
+    assert!(three.browse_at(2).await.is_err());
+    three.revive(2).await;
+    assert_eq!(three.browse_at(2).await, Ok(1));
 }

@@ -1,19 +1,19 @@
 //! A purge takes out what a majority has seen, while others go on.
 
+use super::id_of;
 use super::{Three, eventually, keyed};
 use std::time::Duration;
-use tertulia_replication::operations::send::Stored;
 use tertulia_replication::operations::settle::Settled;
 
 /// A message that is settled and forgotten after the purge has looked can no longer be settled by it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_a_purge_does_not_wait_for_a_key_that_is_forgotten_meanwhile() {
     let three = Three::remembering(3, 0).await;
-    let message = keyed("k", "one");
-    let dot = message.named.unwrap();
+
     // Sent through node 1, so that the first requests of node 0 are those of the purge.
-    let stored = three.send_at(1, message, true).await;
-    let Stored::Done { id, .. } = stored else { panic!("it is stored") };
+    let id = id_of(&three.send_at(1, keyed("k", "one"), true).await);
+    let dot = id.dot();
+    three.pass(Duration::from_secs(12));
     three.hold(1);
     three.hold(2);
     let forgetting = async {

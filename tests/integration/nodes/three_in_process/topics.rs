@@ -20,7 +20,7 @@ async fn r36_a_keyed_publish_reaches_a_subscription_that_its_coordinator_missed(
     three.kill(0);
     three.put_set_at(1, 2, &[OLD, NEW]).await;
     three.revive(0).await;
-    three.send_at(0, keyed("k", "one"), false).await;
+    three.coordinate_at(0, keyed("k", "one")).await;
     for (node, peer) in [(0, 1), (1, 0), (2, 0)] {
         three.catch_up(node, peer).await;
     }

@@ -1,5 +1,6 @@
 //! The mutation gate: each rule has a schedule that breaks a law when the rule is taken out.
-use super::purges::h39_a_purge_arrives_after_its_key_was_used_again;
+use super::contents::h39_a_key_is_used_again_while_a_replica_is_away;
+use super::moves::h56_an_expired_lease_is_acknowledged_after_a_move;
 use super::redrives::h28_repair_copies_a_running_lease;
 use super::*;
 use crate::layout::view::{View, ViewId};
@@ -21,7 +22,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 27] = schedules! {
+const SCHEDULES: [Schedule; 28] = schedules! {
     FencesAreDrawnOnce: h25_a_withdrawal_is_late,
     ContextNeedsPayload: h13_a_context_comes_without_its_payload,
     DamagedGivesNoEvidence: h14_a_damaged_replica_gives_evidence,
@@ -46,7 +47,8 @@ const SCHEDULES: [Schedule; 27] = schedules! {
     BrokerLeasesToo: h33_one_drops_what_another_holds,
     OldestOfGroupFirst: h29_the_dispatcher_lacks_the_oldest,
     OnlyHoldersEndLeases: h28_repair_copies_a_running_lease,
-    PurgeSparesLaterSends: h39_a_purge_arrives_after_its_key_was_used_again,
+    NamesIdentifyOneSend: h39_a_key_is_used_again_while_a_replica_is_away,
+    MovesEndEarlierLeases: h56_an_expired_lease_is_acknowledged_after_a_move,
     RenewalsNeverShorten: h23_a_renewal_follows_a_long_extension,
     DeathEndsTheTimeToLive: h34_a_dead_letter_outlives_its_time_to_live,
 };
@@ -172,6 +174,7 @@ fn h16_a_key_is_forgotten_too_early() {
     cluster.now_ms += 5 * BOUNDS.dedup_ms;
     cluster.retire(0);
     cluster.retire(1);
+    cluster.now_ms += 30 * LEASE_MS;
     cluster.repair(0, 2);
     cluster.lease(2, Purpose::Deliver, place, A | C, 0);
     cluster.heal();
@@ -179,21 +182,11 @@ fn h16_a_key_is_forgotten_too_early() {
 
 fn h40_two_contents_have_one_key() {
     let mut cluster = Cluster::new();
-    let dot = Dot::Keyed(KeyedId([7; 16]));
-    let mut acknowledged = 0;
-    for (content, reach) in [(1, [0, 1]), (2, [1, 2])] {
-        let mut header = head(dot, 10);
-        header.content_mac = [content; 32];
-        let op = store_op(vec![sealed(header)]);
-        let mut votes = 0;
-        for n in reach {
-            let (vote, changes) = cluster.replicas[n].stream.store(&op, BOUNDS, 10, true).unwrap();
-            cluster.replicas[n].commit(changes);
-            votes += usize::from(vote[0] != StoreVote::OtherContent);
-        }
-        acknowledged += usize::from(votes >= MAJORITY);
-    }
-    assert!(acknowledged == 1, "G8: {acknowledged} contents of one key are acknowledged");
+    assert!(cluster.offer(&keyed(7, 1, 10), A | B));
+    assert!(
+        !cluster.offer(&keyed(7, 2, 10), B | C),
+        "G8: two contents of one key are acknowledged"
+    );
 }
 
 fn h06_an_ack_meets_a_lease_in_flight() {
@@ -298,20 +291,12 @@ fn h12_a_store_of_an_earlier_life_is_late() {
 
 fn h40_a_vote_is_about_another_content() {
     let mut cluster = Cluster::new();
-    let dot = Dot::Keyed(KeyedId([7; 16]));
-    for (n, content) in [(0, 1), (1, 2), (2, 2)] {
-        let mut header = head(dot, 10);
-        header.content_mac = [content; 32];
-        let op = store_op(vec![sealed(header)]);
-        let (_, changes) = cluster.replicas[n].stream.store(&op, BOUNDS, 10, true).unwrap();
-        cluster.replicas[n].commit(changes);
-    }
-    cluster.tried.insert(dot);
-    // A client receives the content that only A has, and acknowledges it.
+    cluster.offer(&keyed(7, 1, 10), A);
+    assert!(cluster.offer(&keyed(7, 2, 10), B | C));
+    // A client receives the content that only A has.
     let place = cluster.place(0);
     cluster.lease(0, Purpose::Deliver, place, A | B | C, A | B | C);
-    cluster.settle(0, 0, A | B | C);
-    assert!(cluster.open_at(dot) >= MAJORITY, "G1: the content of {dot} that was acknowledged");
+    assert!(cluster.won.is_empty(), "G1: another content is delivered for the acknowledged one");
 }
 
 fn h30_only_one_replica_has_what_is_received() {

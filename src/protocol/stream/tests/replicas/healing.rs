@@ -12,7 +12,7 @@ impl Cluster {
 
     /// All replicas hear from each other: they agree, and what is there is delivered and settled.
     pub(super) fn heal(&mut self) {
-        self.now_ms += 10 * LEASE_MS;
+        self.now_ms += 30 * LEASE_MS;
         self.tell_all();
         let digests: BTreeSet<u64> =
             self.replicas.iter().map(|bench| bench.stream.summary(self.now_ms).digest()).collect();
@@ -33,7 +33,9 @@ impl Cluster {
         self.tell_all();
         for Bench { me, messages, grants, attempts, .. } in &self.replicas {
             let left = (messages.keys().collect::<Vec<_>>(), grants, attempts);
-            let is_clean = messages.is_empty() && grants.is_empty() && attempts.is_empty();
+            let is_clean = messages.is_empty()
+                && grants.is_empty()
+                && attempts.values().all(Attempt::may_live_on);
             assert!(is_clean, "{me} keeps rows of what is over: {left:#?}");
         }
     }

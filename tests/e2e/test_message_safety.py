@@ -1,0 +1,206 @@
+"""Regression tests for messages that were lost, delivered again after a 204, late or out of order.
+
+The simulation checks the same laws under random faults. These tests pin the reported cases on real processes.
+"""
+
+import threading
+import time
+
+import pytest
+
+from harness import run_concurrently, wait_until
+
+
+class Source:
+    """A queue, topic or subscription."""
+
+    def __init__(self, client, path, **config):
+        self.client, self.path = client, f"/v1/{path}"
+        client.expect(201, "PUT", self.path, config)
+
+    def call(self, status, method, suffix="", body=None):
+        return self.client.expect(status, method, self.path + suffix, body)
+
+    def send(self, *bodies, **fields):
+        messages = [{"body": body, **fields} for body in bodies]
+        return self.call(201, "POST", "/messages", {"messages": messages})["results"]
+
+    def receive(self, **request):
+        return self.call(200, "POST", "/leases", {"max_messages": 100, **request})["messages"]
+
+    def take(self, count):
+        """The bodies of the next `count` messages, which are acknowledged."""
+        bodies = []
+        while len(bodies) < count:
+            messages = self.receive(auto_ack=True, wait_seconds=15, max_messages=min(100, count - len(bodies)))
+            assert messages, f"only {bodies}"
+            bodies += [message["body"] for message in messages]
+        return bodies
+
+    def poison(self, message):
+        self.call(204, "POST", f"/leases/{message['receipt']}/releases", {"outcome": "poison"})
+
+    def states(self):
+        return [message["state"] for message in self.call(200, "GET", "/messages")["items"]]
+
+
+def test_a_key_is_free_after_its_window_on_every_path(client):
+    dead, linked = Source(client, "queues/dead"), Source(client, "queues/linked")
+    waiting = Source(client, "queues/waiting", dedup_seconds=1)
+    failing = Source(client, "queues/failing", dedup_seconds=1, dead_letter="dead")
+    topic = Source(client, "topics/cron", dedup_seconds=1)
+    Source(client, "topics/cron/subscriptions/link", deliver_to="linked")
+    for _ in range(3):
+        for target in (waiting, failing, topic):
+            assert target.send("job", dedup_id="job")[0]["status"] == "stored"
+        failing.poison(*failing.receive())
+        time.sleep(1.1)
+    assert [queue.take(3) for queue in (waiting, dead, linked)] == [["job"] * 3] * 3
+
+
+def test_a_message_keeps_the_window_of_its_send(client):
+    queue = Source(client, "queues/jobs", dedup_seconds=1)
+    queue.send("job", dedup_id="short")
+    queue.call(200, "PATCH", body={"dedup_seconds": 600})
+    [first] = queue.send("job", dedup_id="long")
+    queue.call(200, "PATCH", body={"dedup_seconds": 1})
+    time.sleep(1.1)
+    assert queue.send("job", dedup_id="short")[0]["status"] == "stored"
+    [retry] = queue.send("job", dedup_id="long")
+    assert (retry["status"], retry["id"]) == ("duplicate", first["id"])
+
+
+@pytest.mark.parametrize("operation", ["moves", "redrives"])
+def test_a_message_is_either_consumed_or_moved(node, client, operation):
+    source = Source(client, "queues/source")
+    target = Source(client, "queues/target", dead_letter="source")
+    bodies = [str(number) for number in range(600)]
+    for at in range(0, len(bodies), 100):
+        (source if operation == "moves" else target).send(*bodies[at:at + 100])
+    while messages := target.receive():
+        releases = [{"receipt": message["receipt"], "outcome": "poison"} for message in messages]
+        target.call(200, "POST", "/settlements", {"release": releases})
+    wait_until("all messages are in the source", lambda: source.call(200, "GET")["stats"]["ready"] == len(bodies))
+    acked, is_moved = [], threading.Event()
+
+    def run(number):
+        own = node.client("alice", keep_alive=True)
+        if number == 0:
+            request = {"max_messages": 50, **({"to": "target"} if operation == "moves" else {})}
+            try:
+                while own.expect(200, "POST", f"{source.path}/{operation}", request)["remaining_count"]:
+                    pass
+            finally:
+                is_moved.set()
+        while not is_moved.is_set():
+            for message in own.expect(200, "POST", f"{source.path}/leases", {"max_messages": 3})["messages"]:
+                own.expect(204, "DELETE", f"{source.path}/leases/{message['receipt']}")
+                acked.append(message["body"])
+
+    run_concurrently(4, run)
+    left = []
+    for queue in (source, target):
+        while messages := queue.receive(auto_ack=True):
+            left += [message["body"] for message in messages]
+    assert acked and left and sorted(acked + left) == sorted(bodies)
+
+
+def test_an_expired_lease_cannot_acknowledge_a_moved_message_after_a_restart(node, client):
+    source, target = Source(client, "queues/source"), Source(client, "queues/target")
+    source.send("slow")
+    [message] = source.receive(lease_seconds=1)
+    wait_until("the lease has expired", lambda: source.states() != ["leased"])
+    assert source.call(200, "POST", "/moves", {"to": "target"})["moved_count"] == 1
+    node.kill()
+    node.start()
+    assert source.call(409, "DELETE", f"/leases/{message['receipt']}")["code"] == "lease-lost"
+    assert target.take(1) == ["slow"]
+
+
+def test_ordinary_messages_hide_no_dead_letters_from_a_redrive(client):
+    dead, queue = Source(client, "queues/dead"), Source(client, "queues/jobs", dead_letter="dead")
+    for _ in range(7):
+        dead.send(*["ordinary"] * 100)
+    queue.send("numbered")
+    queue.send("keyed", dedup_id="1")
+    for message in queue.receive():
+        queue.poison(message)
+    wait_until("the dead letters have arrived", lambda: dead.call(200, "GET")["stats"]["ready"] == 702)
+    assert dead.call(200, "POST", "/redrives", {}) == {"moved_count": 2, "remaining_count": 0, "skipped_count": 0}
+    assert sorted(queue.take(2)) == ["keyed", "numbered"]
+
+
+def test_a_rescheduled_message_keeps_its_id_and_its_place(client):
+    queue = Source(client, "queues/jobs", ordering="group")
+    [first] = queue.send("first", group="g", delay_seconds=3600, dedup_id="1")
+    [cancelled] = queue.send("cancelled", group="g", delay_seconds=3600)
+    queue.send("last", group="g")
+    for message, delay in ((first, 7200), (cancelled, 60), (first, 0)):
+        assert queue.call(200, "PATCH", f"/messages/{message['id']}", {"delay_seconds": delay})["id"] == message["id"]
+    queue.call(204, "DELETE", f"/messages/{cancelled['id']}")
+    assert queue.take(2) == ["first", "last"]
+    assert queue.states() == []
+
+
+def test_a_group_keeps_its_order_through_a_link_and_on_a_subscription(client):
+    topic, queue = Source(client, "topics/feed"), Source(client, "queues/ordered", ordering="group")
+    link = Source(client, "topics/feed/subscriptions/link", deliver_to="ordered", paused=True)
+    direct = Source(client, "topics/feed/subscriptions/direct", ordering="group")
+    bodies = [str(number) for number in range(301)]
+    for at in range(0, 300, 100):
+        topic.send(*bodies[at:at + 100], group="g")
+    link.call(200, "PATCH", body={"paused": False})
+    topic.send(bodies[-1], group="g")
+    assert queue.take(len(bodies)) == bodies
+    assert [message["body"] for message in direct.receive()] == ["0"]
+
+
+def test_deadlines_survive_growth(sandbox):
+    first, *later = sandbox.cluster().nodes
+    del first.settings["CLUSTER__SEEDS"], first.settings["CLUSTER__BOOTSTRAP_EXPECT"]
+    client = first.start().register("alice")
+    queues = [Source(client, f"queues/q{number}") for number in range(6)]
+    sent = time.monotonic()
+    for queue in queues:
+        queue.send("delayed", delay_seconds=20)
+        queue.send("expiring", ttl_seconds=20)
+    time.sleep(10)
+    for node in later:
+        node.spawn()
+    for node in later:
+        def id_of_newcomer():
+            response = node.status("/readyz") and node.client().request("GET", "/readyz")
+            return response and response.code == "not-a-member" and response.json["node"]
+
+        join = {"kind": "join", "node": wait_until("the node waits to join", id_of_newcomer)}
+        wait_until("the join is accepted", lambda: client.request("POST", "/v1/cluster/layout/changes", join).status == 202)
+    wait_until("the cluster has grown", lambda: len(queues[0].call(200, "GET")["stats"]["replicas"]) == 3, timeout=90)
+    time.sleep(max(0, sent + 24 - time.monotonic()))
+    for queue in queues:
+        assert [message["body"] for message in queue.receive()] == ["delayed"]
+
+
+def test_racing_sends_have_one_winner_and_a_restarted_node_lists_all_of_them(cluster):
+    queue = Source(cluster.nodes[0].client("alice"), "queues/race")
+
+    def race(nodes, key):
+        def send(number):
+            body = {"messages": [{"body": str(number), "dedup_id": key}]}
+            return nodes[number].client("alice").request("POST", f"{queue.path}/messages", body).status
+
+        assert sorted(run_concurrently(len(nodes), send)) == [201] + [422] * (len(nodes) - 1)
+
+    for number in range(10):
+        race(cluster.nodes, f"all-{number}")
+    cluster.nodes[2].stop()
+    for number in range(10):
+        race(cluster.nodes[:2], f"two-{number}")
+    restarted = cluster.nodes[2].start().client("alice")
+    assert len(restarted.expect(200, "GET", f"{queue.path}/messages")["items"]) == 20
+
+
+def test_a_move_by_id_keeps_the_order_of_a_group(client):
+    source, target = (Source(client, f"queues/{name}", ordering="group") for name in ("from", "to"))
+    sent = source.send("0", "1", "2", group="g")
+    source.call(200, "POST", "/moves", {"to": "to", "message_ids": [result["id"] for result in reversed(sent)]})
+    assert target.take(3) == ["0", "1", "2"]
