@@ -1,12 +1,13 @@
 //! Hybrid logical clock: wall time that does not run backwards on one node, unless that node's clock
 //! was far ahead and is set right. It orders; safety never depends on it.
+//!
+//! A node without peers stamps the messages of groups with [`HlcClock::monotonic`], which never runs backwards.
 
 use super::clock::Clock;
 use super::ids::NodeId;
 use super::limits;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A stamp: unique, because it names its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -31,25 +32,36 @@ pub struct TooFarAhead {
 pub struct HlcClock {
     clock: Arc<dyn Clock>,
     node: NodeId,
-    /// Highest (wall, logical) drawn or merged.
-    last: Mutex<(u64, u32)>,
+    state: Mutex<State>,
+}
+
+/// Stamps as (wall, logical).
+struct State {
+    /// The highest one drawn or merged since the wall clock was last set back.
+    last: (u64, u32),
+    /// The highest monotonic one, or the stored one, which may have been monotonic.
+    floor: (u64, u32),
 }
 
 impl HlcClock {
-    /// Starts from a stored stamp, unless that lies more than 500 ms ahead: then order suffers,
-    /// service does not [F24].
+    /// Starts from a stored stamp. If that lies more than 500 ms ahead, only [`Self::monotonic`] goes by it [F24].
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>, node: NodeId, stored: Option<Hlc>) -> Self {
-        let bound = clock.wall_ms() + limits::HLC_AHEAD_MS_MAX;
-        let last = match stored {
-            Some(s) if s.wall_ms <= bound => (s.wall_ms, s.logical),
-            Some(s) => {
-                tracing::error!(stored_ms = s.wall_ms, "the stored clock is ahead: ignored [F24]");
-                (0, 0)
-            }
-            None => (0, 0),
-        };
-        Self { clock, node, last: Mutex::new(last) }
+        let floor = stored.map_or((0, 0), |it| (it.wall_ms, it.logical));
+        let mut last = floor;
+        if floor.0 > clock.wall_ms() + limits::HLC_AHEAD_MS_MAX {
+            tracing::warn!(stored_ms = floor.0, "the stored clock is ahead [F24]");
+            last = (0, 0);
+        }
+        Self { clock, node, state: Mutex::new(State { last, floor }) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn stamp(&self, (wall_ms, logical): (u64, u32)) -> Hlc {
+        Hlc { wall_ms, logical, node: self.node }
     }
 
     /// The next stamp, above all earlier ones; but after the wall clock was set back by more than
@@ -57,7 +69,7 @@ impl HlcClock {
     /// then order suffers, service does not [F24].
     pub fn now(&self) -> Hlc {
         let wall = self.clock.wall_ms();
-        let mut last = self.last.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let last = &mut self.state().last;
         let ahead_ms = last.0.saturating_sub(wall);
         if ahead_ms > limits::HLC_AHEAD_MS_MAX {
             tracing::warn!(ahead_ms, "the wall clock was set back: messages may change places");
@@ -65,7 +77,18 @@ impl HlcClock {
         } else {
             *last = if wall > last.0 { (wall, 0) } else { (last.0, last.1 + 1) };
         }
-        Hlc { wall_ms: last.0, logical: last.1, node: self.node }
+        self.stamp(*last)
+    }
+
+    /// The next stamp, above all earlier monotonic ones whatever the wall clock does, also across restarts [G23].
+    /// It may lie far ahead, so other nodes may reject it.
+    pub fn monotonic(&self) -> Hlc {
+        let now = self.now();
+        let floor = &mut self.state().floor;
+        // The counter keeps rising until the wall clock has caught up, which may take years.
+        let next = floor.1.checked_add(1).map_or((floor.0 + 1, 0), |logical| (floor.0, logical));
+        *floor = next.max((now.wall_ms, now.logical));
+        self.stamp(*floor)
     }
 
     /// Wall time of the machine, in ms.
@@ -77,8 +100,8 @@ impl HlcClock {
     /// The highest stamp drawn or merged: what is persisted.
     #[must_use]
     pub fn last(&self) -> Hlc {
-        let last = self.last.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        Hlc { wall_ms: last.0, logical: last.1, node: self.node }
+        let state = self.state();
+        self.stamp(state.last.max(state.floor))
     }
 
     /// Merges a stamp seen elsewhere.
@@ -90,8 +113,12 @@ impl HlcClock {
         if ahead_ms > limits::HLC_AHEAD_MS_MAX {
             return Err(TooFarAhead { ahead_ms });
         }
-        let mut last = self.last.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        *last = (*last).max((seen.wall_ms, seen.logical));
+        let mut state = self.state();
+        state.last = state.last.max((seen.wall_ms, seen.logical));
+        if seen.node != self.node {
+            // A member of a cluster draws no monotonic stamps, and would persist a wrong time forever.
+            state.floor = (0, 0);
+        }
         Ok(())
     }
 }
@@ -133,6 +160,30 @@ mod tests {
         let other = HlcClock::new(wall, NodeId(2), None);
         assert_eq!(other.observe(first), Ok(()));
         assert!(hlc.now() > first);
+    }
+
+    #[test]
+    fn g23_monotonic_stamps_rise_across_a_step_back_and_restarts() {
+        let wall = Arc::new(Wall(AtomicU64::new(9_000_000)));
+        let mut hlc = HlcClock::new(wall.clone(), NodeId(1), None);
+        let mut previous = hlc.monotonic();
+        wall.0.store(1_000, Ordering::Relaxed);
+        for _ in 0..3 {
+            let next = hlc.monotonic();
+            assert!(next > previous);
+            previous = next;
+            assert_eq!(hlc.now().wall_ms, 1_000, "other stamps follow the wall clock");
+            hlc = HlcClock::new(wall.clone(), NodeId(1), Some(hlc.last()));
+        }
+        assert_eq!(hlc.observe(Hlc { wall_ms: 1_000, logical: 0, node: NodeId(2) }), Ok(()));
+        assert_eq!(hlc.last().wall_ms, 1_000, "a member of a cluster drops the wrong time");
+    }
+
+    #[test]
+    fn a_monotonic_counter_carries_into_the_wall_time() {
+        let stored = Hlc { wall_ms: 9_000, logical: u32::MAX, node: NodeId(1) };
+        let hlc = HlcClock::new(Arc::new(Wall(AtomicU64::new(1_000))), NodeId(1), Some(stored));
+        assert!(hlc.monotonic() > stored);
     }
 
     #[test]

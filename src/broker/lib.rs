@@ -12,6 +12,8 @@
 pub mod access;
 mod audit;
 pub mod backlogs;
+#[cfg(test)]
+mod clock_step_tests;
 pub mod cluster;
 pub mod cursors;
 #[cfg(test)]

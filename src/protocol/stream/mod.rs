@@ -275,7 +275,11 @@ impl Stream {
             leased.filter(|live| live.attempt.death.is_none()).map(|live| live.attempt.place);
         let unread = reader.window.unread_after().filter(|_| is_dispatcher);
         let ready = reader.window.oldest().or(unread).filter(|_| reader.counts().ready > 0);
-        leased.chain(ready).map(|(hlc, _)| hlc.wall_ms).min()
+        // After the wall clock was set back, the stamp of a grouped message lies ahead of its send [G23].
+        let sent_ms = |(hlc, dot): Place| {
+            self.marks.get(&dot).map_or(hlc.wall_ms, |mark| mark.entered.wall_ms.min(hlc.wall_ms))
+        };
+        leased.chain(ready).map(sent_ms).min()
     }
 
     /// Whether a message is here, unsettled for some reader.

@@ -269,9 +269,12 @@ impl Operations {
         let macs: Vec<[u8; 32]> = long_work(bytes, || sent.iter().zip(&plain).map(mac).collect());
         let naming = |i: usize| {
             let is_routed = !is_topic || !matched[i].is_empty();
-            self.naming(&cell, messages[i], macs[i], is_routed)
+            (
+                self.naming(&cell, messages[i], macs[i], is_routed),
+                messages[i].content.group.is_some(),
+            )
         };
-        let namings: Vec<Naming> = (0..messages.len()).map(naming).collect();
+        let namings: Vec<_> = (0..messages.len()).map(naming).collect();
         let admission = replica.admit(WriteClass::Growth, bytes)?;
         long_work(bytes, || {
             replica.originate(&cell, stream.header(), admission, &namings, |i, assigned| {

@@ -38,7 +38,8 @@ pub struct Assigned {
 }
 
 impl Replica {
-    /// Names, seals and stores messages in one decision: the coordinator's own vote.
+    /// Names, seals and stores messages in one decision: the coordinator's own vote. Each naming comes with
+    /// whether its message has a group.
     ///
     /// # Errors
     /// [`ReplicaRefusal`], and no number was drawn.
@@ -47,19 +48,25 @@ impl Replica {
         cell: &Arc<StreamCell>,
         header: OpHeader,
         admission: Admission,
-        namings: &[Naming],
+        namings: &[(Naming, bool)],
         mut seal: impl FnMut(usize, Assigned) -> Arc<Envelope>,
     ) -> Result<(StoreOp, Vec<StoreVote>, Ticket), ReplicaRefusal> {
         let _pass = self.parts.layouts.pass();
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaRefusal::Sealed)?;
         let keep = self.budget.has_room();
+        // A cluster has the median of its clocks instead, and relies on stamps that follow it: a node that takes
+        // over a group may have missed its last message [F24].
+        let is_single_node = self.parts.layouts.now().seats.len() == 1;
         let stored = self.look(cell, |stream, now_ms| {
             stream.may_store(header.record_version)?;
             let (sent_ms, mut minted) = (self.parts.hlc.wall_ms(), 0);
             let mut envelopes = Vec::with_capacity(namings.len());
-            for (i, naming) in namings.iter().enumerate() {
-                let hlc = self.parts.hlc.now();
+            for (i, (naming, has_group)) in namings.iter().enumerate() {
+                let hlc = match is_single_node && *has_group {
+                    true => self.parts.hlc.monotonic(),
+                    false => self.parts.hlc.now(),
+                };
                 let (place, dedup) = match *naming {
                     Naming::Numbered => {
                         minted += 1;

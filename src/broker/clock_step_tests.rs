@@ -1,0 +1,60 @@
+//! A single node whose wall clock is set back.
+#![allow(clippy::unwrap_used)]
+
+use super::testing::{broker_and_clock, user};
+use super::{
+    Body, Durability, OutgoingMessage, QueueChange, ReceiveRequest, Source, SubscriptionChange,
+    TopicChange,
+};
+use tertulia_protocol::settings::Ordering;
+
+fn grouped(text: &str) -> Vec<OutgoingMessage> {
+    let mut message = OutgoingMessage::of(Body::Text(text.to_owned()));
+    message.content.group = Some("g".into());
+    vec![message]
+}
+
+#[tokio::test]
+async fn g23_a_group_keeps_its_order_in_a_queue_and_through_a_link() {
+    let (broker, clock) = broker_and_clock();
+    let (ana, objects, messages) = (user(&broker, "ana").await, &broker.objects, &broker.messages);
+    for queue in ["direct", "linked"] {
+        let ordered = QueueChange { ordering: Some(Ordering::Group), ..QueueChange::default() };
+        objects.put_queue(&ana, queue, ordered).await.unwrap();
+    }
+    objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
+    let link = SubscriptionChange { deliver_to: Some("linked".into()), ..Default::default() };
+    objects.put_subscription(&ana, "t", "link", &link).await.unwrap();
+    let sends = [("first", 7_200_000), ("second", 3_600_000), ("third", 0)];
+    for (text, ahead_ms) in sends {
+        clock.set_ahead_ms(ahead_ms);
+        messages.send(&ana, "direct", grouped(text), Durability::Quorum, None).await.unwrap();
+        messages.publish(&ana, "t", grouped(text), Durability::Quorum, false, None).await.unwrap();
+    }
+    for queue in ["direct", "linked"] {
+        for (text, _) in sends {
+            let one = ReceiveRequest { max_messages: 1, auto_ack: true, ..Default::default() };
+            let got = messages.receive(&ana, Source::Queue(queue), one, || ()).await.unwrap();
+            assert_eq!(got[0].content.body, Body::Text(text.into()), "{queue}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_grouped_message_ages_and_expires_by_the_time_of_its_send() {
+    let (broker, clock) = broker_and_clock();
+    let (ana, objects, messages) = (user(&broker, "ana").await, &broker.objects, &broker.messages);
+    for (queue, ahead_ms) in [("before", 3_600_000), ("q", 0)] {
+        clock.set_ahead_ms(ahead_ms);
+        let brief = QueueChange { retention_seconds: Some(100), ..QueueChange::default() };
+        objects.put_queue(&ana, queue, brief).await.unwrap();
+        messages.send(&ana, queue, grouped("x"), Durability::Quorum, None).await.unwrap();
+    }
+    for expected in [(1, 60), (0, 0)] {
+        clock.advance_ms(60_000);
+        messages.look_at_heads(None).await;
+        let entry = objects.get_queue(&ana, "q").await.unwrap();
+        let stats = messages.queue_stats(&entry).await.unwrap();
+        assert_eq!((stats.ready, stats.oldest_age_seconds), expected);
+    }
+}
