@@ -30,9 +30,27 @@ const RIVAL_PAUSES_MS: [u64; 9] = [0, 5, 15, 40, 100, 200, 400, 800, 1_200];
 pub(super) type OwnVote = (StoreOp, Vec<StoreVote>, Ticket);
 
 impl Operations {
-    /// Has the other replicas store what this one has accepted. A message whose key is taken here is sent nowhere: it
-    /// could overtake the other one [F2].
+    /// Has the other replicas store what this one has accepted.
     pub(super) async fn replicate(
+        &self,
+        stream: &StreamRef,
+        (op, votes, ticket): OwnVote,
+        all_copies: bool,
+        early: &mut EarlyAnswers<'_>,
+    ) -> Vec<Stored> {
+        if op.envelopes.iter().any(|it| it.header.dedup.is_some()) {
+            // Boxed: all sends would carry the size of this future.
+            return Box::pin(self.replicate_keyed(stream, (op, votes, ticket), all_copies, early))
+                .await;
+        }
+        let (replica, local) = (self.replica.clone(), votes.clone());
+        let local = async move { replica.stored(ticket, local).await };
+        let request = Arc::new(Request::Store(op));
+        self.count_stores(stream, request, votes, local, (all_copies, early)).await
+    }
+
+    /// A message whose key is taken here is sent nowhere: it could overtake the other one [F2].
+    async fn replicate_keyed(
         &self,
         stream: &StreamRef,
         (mut op, votes, ticket): OwnVote,
@@ -67,9 +85,7 @@ impl Operations {
                 .filter(|it| matches!(it, Stored::Done { is_duplicate: false, .. }))
                 .cloned()
         });
-        // Boxed: all sends would carry the size of this future.
-        let (winners, mut stored) =
-            (Box::pin(self.await_rivals(stream, &votes)).await, stored.into_iter());
+        let (winners, mut stored) = (self.await_rivals(stream, &votes).await, stored.into_iter());
         let outcome = |vote: &StoreVote| match *vote {
             StoreVote::KeyTaken { by, is_same_content } if winners.contains(&by) => {
                 Stored::lost_to(by, is_same_content, stream.view.replicas().len() / 2 + 1)
