@@ -12,6 +12,7 @@ mod expiry;
 mod leasing;
 pub(super) mod loading;
 pub(super) mod missed;
+pub(super) mod reading;
 pub mod routes;
 pub(super) mod rows;
 pub mod scan;

@@ -67,13 +67,13 @@ use tertulia_security::keys::{ClusterSecret, DataKey, Keys};
 use tertulia_store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
 use tokio::sync::{Notify, watch};
 
-/// The machine's clocks, moved ahead by the time that a test lets pass.
+/// The machine's clocks, moved ahead by the time that a test lets pass, and the wall clock by its steps too.
 #[derive(Default)]
-struct Ahead(AtomicU64);
+struct Ahead(AtomicU64, AtomicU64);
 
 impl Clock for Ahead {
     fn wall_ms(&self) -> u64 {
-        SystemClock.wall_ms() + self.0.load(Ordering::SeqCst)
+        SystemClock.wall_ms() + self.0.load(Ordering::SeqCst) + self.1.load(Ordering::SeqCst)
     }
     fn boottime_ms(&self) -> u64 {
         SystemClock.boottime_ms() + self.0.load(Ordering::SeqCst)
@@ -580,6 +580,11 @@ impl Three {
         self.0.ahead.0.fetch_add(ms, Ordering::SeqCst);
     }
 
+    /// Steps the wall clocks of all nodes forward.
+    pub fn step_wall_clocks(&self, step: Duration) {
+        self.0.ahead.1.fetch_add(u64::try_from(step.as_millis()).unwrap(), Ordering::SeqCst);
+    }
+
     /// Repairs the stream of a node from another one.
     pub async fn catch_up(&self, node: usize, from: u64) {
         let member = &self.0.members[node];
@@ -629,6 +634,12 @@ impl Three {
     /// Cuts all message rows on a node's disk in half.
     pub async fn damage(&self, node: usize) {
         self.damage_in(node, Table::Messages).await;
+    }
+
+    /// The parts of a node, for tests that call them directly.
+    pub fn parts(&self, node: usize) -> (&Arc<Replica>, &Arc<Maintenance>, StreamRef) {
+        let Member { replica, maintenance, stream, .. } = &self.0.members[node];
+        (replica, maintenance, stream.anew())
     }
 
     /// Whether a node's disk fails to read payloads.

@@ -4,10 +4,12 @@
 //! It acts like a consumer: majority lease, act, settle [F18].
 
 use super::Maintenance;
+use crate::operations::payloads::Payload;
 use crate::operations::settle::Settled;
 use crate::operations::take::{CHUNK, of};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
+use crate::replica::reading::MessageRow;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use crate::replica::{scan, settings};
@@ -15,7 +17,6 @@ use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
 use tertulia_base::seams::blocking;
-use tertulia_protocol::message::envelope::Kept;
 use tertulia_protocol::op::{Purpose, ReplicaRefusal};
 use tertulia_protocol::stream::{Place, Standing};
 use tertulia_store::WriteClass;
@@ -122,11 +123,15 @@ impl Maintenance {
         retention: (SubscriptionId, u64),
     ) -> (Vec<Place>, usize) {
         let found = self.operations.read(stream, places.to_vec(), RECEIVE_BYTES_MAX).await;
-        let is_over = |(place, found): (&Place, crate::operations::payloads::Payload)| match found {
-            crate::operations::payloads::Payload::Here(kept) => {
+        let is_over = |(place, found): (&Place, Payload)| match found {
+            Payload::Here(kept) => {
                 self.replica.has_expired(cell, retention, &kept).then_some(*place)
             }
-            _ => None,
+            Payload::Nothing => {
+                self.replica.note_hole(cell, *place);
+                None
+            }
+            Payload::Later => None,
         };
         let read = found.len();
         (places.iter().zip(found).filter_map(is_over).collect(), read)
@@ -190,7 +195,7 @@ impl Maintenance {
     }
 
     /// Whether a reader's first message on the disk has been there for the whole retention: then something
-    /// may be over. Loads no stream into memory.
+    /// may be over. Loads the stream only if there is room, or to note damage.
     ///
     /// # Errors
     /// [`ReplicaRefusal`], when the disk cannot be read.
@@ -201,20 +206,22 @@ impl Maintenance {
         retention_ms: u64,
     ) -> Result<bool, ReplicaRefusal> {
         let (store, generation) = (self.replica.store().clone(), stream.generation);
-        let read = move || {
-            let first = scan::places(&store, generation, reader, None, 1).ok()?.0.pop()?;
-            scan::message(&store, generation, first).ok().flatten()
+        let read = move || scan::places(&store, generation, reader, None, 1);
+        let page = blocking(&**self.replica.spawn(), read).await;
+        let (mut places, _) = page.map_err(|error| self.replica.note_unread(generation, &error))?;
+        let Some(first) = places.pop() else { return Ok(false) };
+        let kept = match self.replica.read_messages(generation, vec![first]).await?.pop() {
+            Some(MessageRow::Intact(kept)) => kept,
+            // A hole may stay for long, and must not keep the messages behind it from expiring.
+            Some(MessageRow::Damaged) => return Ok(true),
+            Some(MessageRow::Absent) | None => return Ok(false),
         };
-        let kept = blocking(&**self.replica.spawn(), read).await;
         // Loaded now, a long queue keeps no client waiting later; and the metrics count what is in memory.
-        if kept.is_some() && self.replica.loaded.has_room() {
+        if self.replica.loaded.has_room() {
             self.coordinator.touch(stream).await;
         }
-        let now_ms = self.replica.service().now_ms();
-        let has_ended = |kept: Kept| {
-            let ttl_ms = Some(kept.envelope.header.ttl_ms).filter(|ms| *ms > 0);
-            kept.age_ms(now_ms) >= retention_ms.min(ttl_ms.unwrap_or(u64::MAX))
-        };
-        Ok(kept.is_some_and(has_ended))
+        let ttl_ms = Some(kept.envelope.header.ttl_ms).filter(|ms| *ms > 0);
+        let age_ms = kept.age_ms(self.replica.service().now_ms());
+        Ok(age_ms >= retention_ms.min(ttl_ms.unwrap_or(u64::MAX)))
     }
 }

@@ -1,9 +1,9 @@
 //! When a message has expired, as this replica sees it.
 
+use super::reading::MessageRow;
 use super::stream_cell::StreamCell;
-use super::{Replica, scan, settings};
+use super::{Replica, settings};
 use tertulia_base::ids::SubscriptionId;
-use tertulia_base::seams::blocking;
 use tertulia_protocol::message::envelope::Kept;
 use tertulia_protocol::op::{LeaseOp, ReplicaRefusal};
 use tertulia_protocol::stream::{Place, Stream};
@@ -27,17 +27,17 @@ impl Replica {
         op: &LeaseOp,
     ) -> Result<Vec<bool>, ReplicaRefusal> {
         let rules = settings::reader(&self.parts.catalog, cell.generation, op.reader);
-        let (store, generation) = (self.parts.store.clone(), cell.generation);
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+        self.parts.store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
         // When sends under one key race, each replica keeps the stamp that it saw first.
         let own = |state: &Stream| op.dots.iter().map(|dot| state.own_place(dot.place)).collect();
         let places: Vec<Place> = cell.decide(|state| own(state));
-        let read = move || {
-            let of = |place| scan::message(&store, generation, place).ok().flatten();
-            places.into_iter().map(of).collect::<Vec<_>>()
+        let rows = self.read_messages(cell.generation, places).await?;
+        let is_over = |row: &MessageRow| match row {
+            MessageRow::Intact(kept) => {
+                self.has_expired(cell, (op.reader, rules.retention_ms), kept)
+            }
+            MessageRow::Absent | MessageRow::Damaged => false,
         };
-        let kept = blocking(&*self.parts.spawn, read).await;
-        let is_over = |kept: &Kept| self.has_expired(cell, (op.reader, rules.retention_ms), kept);
-        Ok(kept.iter().map(|kept| kept.as_ref().is_some_and(is_over)).collect())
+        Ok(rows.iter().map(is_over).collect())
     }
 }

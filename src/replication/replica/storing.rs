@@ -1,13 +1,12 @@
 //! How a replica stores messages: those that it numbers as the coordinator, and those that others send.
 
+use super::reading::MessageRow;
 use super::rows::ROW_BYTES;
-use super::scan;
 use super::stream_cell::{Side, StreamCell};
 use super::{Replica, StoreFailed};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
-use tertulia_base::seams::blocking;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
@@ -169,23 +168,17 @@ impl Replica {
         if known.is_empty() {
             return Ok(());
         }
-        let (store, generation) = (self.parts.store.clone(), cell.generation);
         // The row may still be on its way to the disk.
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        let same = move || {
-            known.iter().all(|e| {
-                let place = (e.header.hlc, e.header.dot);
-                let stored = scan::message(&store, generation, place).ok().flatten();
-                // Known and not to be found under its place: another content, or a hole [F23].
-                stored.is_some_and(|stored| {
-                    stored.envelope.header.content_mac == e.header.content_mac
-                })
-            })
-        };
-        if blocking(&*self.parts.spawn, same).await {
-            Ok(())
-        } else {
-            Err(ReplicaRefusal::OtherContent)
-        }
+        self.parts.store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+        let places = known.iter().map(|e| (e.header.hlc, e.header.dot)).collect();
+        let rows = self.read_messages(cell.generation, places).await?;
+        let is_same = known.iter().zip(rows).all(|(e, row)| match row {
+            MessageRow::Intact(kept) => kept.envelope.header.content_mac == e.header.content_mac,
+            // The dot is stored under another stamp.
+            MessageRow::Absent => false,
+            // This request fills the hole [F23].
+            MessageRow::Damaged => true,
+        });
+        if is_same { Ok(()) } else { Err(ReplicaRefusal::OtherContent) }
     }
 }

@@ -14,6 +14,7 @@ mod gathering;
 mod membership;
 mod numbers;
 mod purges;
+mod read_errors;
 mod records;
 mod times;
 mod topics;
