@@ -12,7 +12,6 @@ use crate::{BrokerResult, Caller, Refusal};
 use std::collections::BTreeSet;
 use tertulia_base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{Ending, Right};
-use tertulia_protocol::stream::Standing;
 use tertulia_replication::operations::browse::{Browse, Seen};
 use tertulia_replication::operations::send::Outgoing;
 use tokio::time::Instant;
@@ -29,14 +28,10 @@ struct Route {
 
 impl Route {
     /// The message that takes the place of `seen`, with what is left of its delay and its time to live. `None`: it
-    /// stays, because a consumer has it, the other queue would refuse it, or an earlier one of its group stays.
-    fn successor(&mut self, seen: &Seen) -> Option<Outgoing> {
-        let (delay_ms, group) = (seen.due_in_ms.unwrap_or(0), &seen.content.group);
-        let fits =
-            seen.content.size() <= self.message_bytes_max && delay_ms <= self.to.retention_ms;
-        let is_held = group.as_ref().is_some_and(|group| self.held_groups.contains(group));
-        if seen.standing == Standing::Leased || !fits || is_held {
-            self.held_groups.extend(group.clone());
+    /// stays, because the other queue would refuse it.
+    fn successor(&self, seen: &Seen) -> Option<Outgoing> {
+        let delay_ms = seen.due_in_ms.unwrap_or(0);
+        if seen.content.size() > self.message_bytes_max || delay_ms > self.to.retention_ms {
             return None;
         }
         let has_ttl = seen.header.ttl_ms > 0 && !seen.has_died;
@@ -162,14 +157,8 @@ impl Messaging {
         done: &mut RedriveReport,
     ) -> BrokerResult<()> {
         let _memory = self.charge(by, all.iter().map(|seen| &seen.content))?;
-        // Groups that are held from a later message of this page on must not hold the earlier ones.
-        let mut held_before = route.held_groups.clone();
-        let going: Vec<_> =
-            all.iter().filter_map(|seen| Some((seen, route.successor(seen)?))).collect();
-        done.skipped += whole((all.len() - going.len()) as u64);
-        let going = going.into_iter().map(|(seen, message)| (seen, &route.to, message)).collect();
-        let result = self.requeue_all(&route.from, going, &mut held_before, done).await;
-        route.held_groups.extend(held_before);
-        result
+        let to = &route.to;
+        let all = all.iter().map(|seen| (seen, to, route.successor(seen))).collect();
+        self.requeue_all(&route.from, all, &mut route.held_groups, done).await
     }
 }

@@ -10,7 +10,7 @@ use crate::{BrokerResult, Caller, Outcome, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::{OPERATION_TIME, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{Ending, Right};
-use tertulia_protocol::stream::Standing;
+use tertulia_protocol::stream::{MessageId, Standing};
 use tertulia_replication::operations::browse::{Browse, Seen};
 use tertulia_replication::operations::send::Outgoing;
 use tertulia_replication::operations::settle::Settled;
@@ -135,9 +135,9 @@ impl Messaging {
 
             page.items.retain(|seen| seen.content.died.is_some());
             let _memory = self.charge(by, page.items.iter().map(|seen| &seen.content))?;
-            let room = max.saturating_sub(done.moved as usize);
-            let left = self.send_back(by, from, page.items, (room, &mut held_groups), done).await?;
-            if left > 0 || (page.next.is_some() && Instant::now() >= ends) {
+            let is_whole =
+                self.send_back(by, from, &page.items, (max, &mut held_groups), done).await?;
+            if !is_whole || (page.next.is_some() && Instant::now() >= ends) {
                 return Ok(false);
             }
             let Some(next) = page.next else { break };
@@ -156,9 +156,16 @@ impl Messaging {
         let mut placed = Vec::with_capacity(ids.len());
         for text in ids {
             let (from, id) = self.reading_with(by, source, Right::Manage, text).await?;
-            let finding = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
-            let seen = self.or_refusal(&from.address, finding.await).await?;
-            placed.push((seen.map(|it| it.place), text));
+            let place = match id {
+                MessageId::At(place) => Some(place),
+                // Only these ids do not contain their place. The payload is not kept: all of them may not fit.
+                MessageId::Keyed(_) => {
+                    let finding =
+                        self.operations.find(&from.stream, from.reader, id, from.retention_ms);
+                    self.or_refusal(&from.address, finding.await).await?.map(|seen| seen.place)
+                }
+            };
+            placed.push((place, text));
         }
         placed.sort();
         Ok(placed.into_iter().map(|(_, text)| text).collect())
@@ -171,19 +178,30 @@ impl Messaging {
         ids: &[String],
         done: &mut RedriveReport,
     ) -> BrokerResult<()> {
+        let mut held_groups = BTreeSet::new();
         for id in self.oldest_first(by, source, ids).await? {
             let (from, id) = self.reading_with(by, source, Right::Manage, id).await?;
             let finding = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
             match self.or_refusal(&from.address, finding.await).await? {
                 Some(seen) if seen.content.died.is_some() && from.is_queue() => {
-                    self.send_back(by, &from, vec![seen], (1, &mut BTreeSet::new()), done).await?;
+                    self.send_back(by, &from, &[seen], (usize::MAX, &mut held_groups), done)
+                        .await?;
                 }
-                Some(seen) if seen.standing == Standing::Dead => {
-                    match self.operations.redrive_at(&from.stream, from.reader, seen.place).await {
+                Some(seen) if seen.death.is_some() => {
+                    let group = seen.content.group;
+                    let is_held = group.as_ref().is_some_and(|it| held_groups.contains(it));
+                    let settled = match seen.standing == Standing::Dead && !is_held {
+                        true => {
+                            self.operations.redrive_at(&from.stream, from.reader, seen.place).await
+                        }
+                        false => Settled::Lost,
+                    };
+                    match settled {
                         Settled::Done => done.moved += 1,
                         Settled::Lost => done.skipped += 1,
                         Settled::Refused(_) | Settled::Unknown => done.remaining += 1,
                     }
+                    held_groups.extend(group.filter(|_| settled != Settled::Done));
                 }
                 _ => done.skipped += 1,
             }
@@ -191,38 +209,47 @@ impl Messaging {
         Ok(())
     }
 
-    /// Moves up to `max` messages of a dead-letter queue back to where they died. Returns how many more of them
-    /// could go back.
+    /// Moves messages of a dead-letter queue back to where they died, until `done` counts `max` moved ones. Returns
+    /// whether all of them were looked at.
     async fn send_back(
         &self,
         by: &Caller,
         from: &Reading,
-        messages: Vec<Seen>,
+        mut messages: &[Seen],
         (max, held_groups): (usize, &mut BTreeSet<String>),
         done: &mut RedriveReport,
-    ) -> BrokerResult<usize> {
+    ) -> BrokerResult<bool> {
         let mut origins: BTreeMap<&str, Option<Reading>> = BTreeMap::new();
         for died in messages.iter().filter_map(|seen| seen.content.died.as_ref()) {
             if !origins.contains_key(died.place.as_str()) {
                 origins.insert(&died.place, self.origin(by, from, &died.place).await?);
             }
         }
-        let (mut going, mut found) = (Vec::new(), 0);
-        for seen in &messages {
-            let died = seen.content.died.as_ref().filter(|_| seen.standing != Standing::Leased);
-            match died.and_then(|died| origins[died.place.as_str()].as_ref()) {
-                None if found <= max => done.skipped += 1,
-                None => {}
-                Some(to) => {
-                    if found < max {
-                        let only_for = (!to.is_queue()).then_some(to.reader);
-                        going.push((seen, to, Outgoing { only_for, ..successor(from, seen, to) }));
-                    }
-                    found += 1;
-                }
+        let origin = |seen: &Seen| origins[seen.content.died.as_ref()?.place.as_str()].as_ref();
+        // In batches: a letter that turns out to stay, as when another redrive has it, leaves room for the next one.
+        loop {
+            let can_go = |at: &usize| {
+                messages[*at].standing != Standing::Leased && origin(&messages[*at]).is_some()
+            };
+            let room = max.saturating_sub(done.moved as usize);
+            let end = (0..messages.len()).filter(can_go).nth(room).unwrap_or(messages.len());
+            if end == 0 {
+                return Ok(messages.is_empty());
             }
+            let (batch, rest) = messages.split_at(end);
+            let mut going = Vec::new();
+            for seen in batch {
+                // A letter without a way back would hold up its group forever, so it holds up nothing.
+                let Some(to) = origin(seen) else {
+                    done.skipped += 1;
+                    continue;
+                };
+                let only_for = (!to.is_queue()).then_some(to.reader);
+                going.push((seen, to, Some(Outgoing { only_for, ..successor(from, seen, to) })));
+            }
+            self.requeue_all(from, going, held_groups, done).await?;
+            messages = rest;
         }
-        self.requeue_all(from, going, held_groups, done).await.map(|()| found.saturating_sub(max))
     }
 
     /// The queue or subscription in which a message of the dead-letter queue `from` died; `None`: it is gone,
@@ -250,3 +277,6 @@ impl Messaging {
         Ok((origin.owner == from.owner && !origin.is_suspended && !drains).then_some(origin))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -71,21 +71,24 @@ impl Messaging {
         Err(Refusal::Overloaded { why: "another request is moving or rescheduling the message" })
     }
 
-    /// Moves messages out of `from`, each into its target, and counts them in `done`. A message stays if its group
-    /// is in `held_groups`, and the groups of those that stay are added there.
+    /// Moves messages out of `from`, each into its target, and counts them in `done`. A message stays if it has no
+    /// copy, is leased, or its group is in `held_groups`. The groups of those that stay are added there, so that
+    /// later messages do not overtake them.
     pub(super) async fn requeue_all(
         &self,
         from: &Reading,
-        mut all: Vec<(&Seen, &Reading, Outgoing)>,
+        all: Vec<(&Seen, &Reading, Option<Outgoing>)>,
         held_groups: &mut BTreeSet<String>,
         done: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        let is_held = |(seen, ..): &mut (&Seen, &Reading, Outgoing)| {
-            seen.content.group.as_ref().is_some_and(|it| held_groups.contains(it))
-        };
-        all.extract_if(.., is_held).for_each(|_| done.skipped += 1);
         let (mut moves, mut ends) = (Vec::new(), Vec::new());
         for (seen, to, copy) in all {
+            let is_held = seen.content.group.as_ref().is_some_and(|it| held_groups.contains(it));
+            let Some(copy) = copy.filter(|_| !is_held && seen.standing != Standing::Leased) else {
+                done.skipped += 1;
+                held_groups.extend(seen.content.group.clone());
+                continue;
+            };
             let sender = Sender { id: seen.header.sender, name: seen.header.sender_name.clone() };
             moves.push(Move { place: seen.place, target: to.stream.clone(), sender, copy });
             ends.push((seen, to));

@@ -208,13 +208,25 @@ impl Operations {
             }
         }
         metrics::counter!("tertulia_messages_dead_total").increment(buried);
-        let dead = replica.decide(&cell, reader, |state, _| state.dead(reader, None, max));
-        let items = dead.into_iter().map(|place| item(place, SettleAction::Redrive)).collect();
-        let settled = self.settle(stream, reader, items, false).await;
-        let moved = settled.iter().filter(|settled| **settled == Settled::Done).count() as u64;
         // Not those that are about to be dead: they cannot be brought back yet.
-        let remaining = replica.decide(&cell, reader, |state, _| state.counts(reader).dead);
-        Ok(Redriven { moved, remaining })
+        let oldest = || {
+            replica.decide(&cell, reader, |state, _| {
+                (state.dead(reader, None, max), state.counts(reader).dead)
+            })
+        };
+        let (mut dead, _) = oldest();
+        loop {
+            let items = dead.iter().map(|place| item(*place, SettleAction::Redrive)).collect();
+            let settled = self.settle(stream, reader, items, false).await;
+            let moved = settled.iter().filter(|settled| **settled == Settled::Done).count() as u64;
+            let (next, remaining) = oldest();
+            // If another request took all of them first, the next ones are tried: moving none would be an error.
+            let is_overtaken = next != dead && settled.iter().all(|it| *it == Settled::Lost);
+            if !is_overtaken || stream.deadline.left().is_zero() {
+                return Ok(Redriven { moved, remaining });
+            }
+            dead = next;
+        }
     }
 }
 
