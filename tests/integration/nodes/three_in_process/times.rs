@@ -1,6 +1,6 @@
 //! A delay goes on from where it stands when a message is repaired to another replica.
 
-use super::{LEASE_MS, Three, content};
+use super::{LEASE_MS, Three, content, keyed};
 use std::time::Duration;
 use tertulia_replication::operations::send::{Outgoing, Stored};
 
@@ -24,4 +24,20 @@ async fn f11_a_delay_goes_on_where_a_message_is_repaired_late() {
     three.pass(HOUR);
     let got = three.receive_at(2, 1, LEASE_MS).await.unwrap();
     assert_eq!(got.len(), 1, "two replicas have it, and it is due at both");
+}
+
+/// A repeat could arrive after a short window has ended, and would be stored as a second message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g7_a_keyed_send_is_repeated_after_a_lost_answer_only_if_its_window_is_long() {
+    for (dedup_seconds, is_repeated) in [(1, false), (600, true)] {
+        let three = Three::remembering(3, dedup_seconds).await;
+        let [dispatcher, other, _] = three.sides().0[..] else { panic!("three replicas") };
+        three.lose_answers_between(other, dispatcher);
+        let stored = three.send_at(other, keyed("k", "one"), false).await;
+        match is_repeated {
+            true => assert!(matches!(stored, Stored::Done { .. }), "{stored:?}"),
+            false => assert_eq!(stored, Stored::Unknown),
+        }
+        assert_eq!(three.count(dispatcher).await, 1);
+    }
 }
