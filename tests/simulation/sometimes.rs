@@ -35,7 +35,17 @@ const DRAINED: &str = "a member handed over what it had, and left";
 const WEIGHED: &str = "a member got more or less to keep";
 const RESTED: &str = "a member that was away rested";
 pub const RETURNED: &str = "two of three were enough while one of them still copied";
+pub const BATCH_SETTLED: &str = "several leases were settled in one request";
+pub const PUSHED: &str = "a message was pushed over an event stream";
 /// Noted by `scenarios`.
+pub const MOVED_BY_ID: &str = "a message was moved by its id";
+pub const SENT_BACK_BY_ID: &str = "a message was redriven out of a dead-letter queue by its id";
+pub const REDRIVEN_BY_ID: &str = "a dead letter was redriven in place by its id";
+pub const FOUND_BY_ID: &str = "a message was fetched by its id";
+pub const LISTED: &str = "a listing was checked for a message that must be in it";
+pub const LEASE_ENDED: &str = "a manager ended a lease";
+pub const SUBSCRIPTION_PURGED: &str = "a message was purged from a subscription";
+pub const TOPIC_RECREATED: &str = "a topic was deleted with messages and created again";
 pub const SAME_BODY_AGAIN: &str = "the same body was sent under a key after its window";
 pub const RACE_LOST: &str = "a body lost the race for its key";
 pub const MOVED_BY_HAND: &str = "a message was moved to another queue";
@@ -63,7 +73,17 @@ const TAKEN_UNSEEN: &str = "auto_ack ended without an answer";
 const EXTENDED: &str = "a lease was extended";
 const RELEASED: &str = "a lease was released and its message came again";
 const RACED: &str = "two sends of one key overlapped";
-const POINTS: [&str; 52] = [
+const POINTS: &[&str] = &[
+    BATCH_SETTLED,
+    PUSHED,
+    MOVED_BY_ID,
+    SENT_BACK_BY_ID,
+    REDRIVEN_BY_ID,
+    FOUND_BY_ID,
+    LISTED,
+    LEASE_ENDED,
+    SUBSCRIPTION_PURGED,
+    TOPIC_RECREATED,
     SAME_BODY_AGAIN,
     RACE_LOST,
     MOVED_BY_HAND,

@@ -1,5 +1,7 @@
 //! What clients do, over HTTP: few queues, few keys, much contention. All requests go into the history.
 
+mod consumers;
+
 use crate::clock::sim_now;
 use crate::cluster::secret;
 use crate::common::check::{Line, Op, Outcome};
@@ -37,6 +39,8 @@ pub struct Shared {
     pub history: RefCell<Vec<Line>>,
     /// How many requests clients have begun.
     pub operations: Cell<u64>,
+    /// The ids of the API operations that have succeeded for a client.
+    pub succeeded: RefCell<BTreeSet<&'static str>>,
     /// Whether the faults are over.
     pub healed: Cell<bool>,
     /// Whether the trace is also printed, as it comes.
@@ -76,6 +80,8 @@ pub struct Shared {
     pub again: RefCell<BTreeSet<usize>>,
     /// Whether a majority of the clocks stays right.
     pub has_good_clocks: Cell<bool>,
+    /// Whether all scenarios run, instead of the half that the seed selects.
+    pub runs_all_scenarios: bool,
     /// The laws that `scenarios` found broken.
     pub violations: RefCell<Vec<String>>,
 }
@@ -309,20 +315,10 @@ impl Client {
         let path = format!("{}/leases", path_of(queue));
         let reply = self.call(Method::POST, &path, None, Some(wish), wait_s).await;
         let Reply::Answer(200, answer) = reply else { return Vec::new() };
-        let mut taken = Vec::new();
-        for message in answer["messages"].as_array().unwrap() {
-            let text = |field: &str| message[field].as_str().unwrap().to_owned();
-            let (body, fence) = (text("body"), message["fence"].as_i64().unwrap());
-            let mut line = self.line(Op::Receive, queue, &body);
-            (line.invoked_ns, line.returned_ns) = (began, Some(now_ns()));
-            line.outcome = Outcome::Delivered;
-            (line.fence, line.id, line.lease_ms) =
-                (Some(fence), Some(text("id")), Some(lease_s * 1_000));
-            self.shared.history.borrow_mut().push(line);
-            self.shared.saw(sometimes::BURIED, u64::from(is_dead));
-            taken.push(Taken { queue, body, receipt: text("receipt"), fence, at: self.link.at });
-        }
-        taken
+        let messages = answer["messages"].as_array().unwrap();
+        self.shared.saw(sometimes::BURIED, if is_dead { messages.len() as u64 } else { 0 });
+        let record = |message| self.record_delivery(queue, message, began, Some(lease_s * 1_000));
+        messages.iter().map(record).collect()
     }
 
     /// Settles or extends one lease, and enters that into the history.
@@ -374,33 +370,6 @@ impl Client {
         let Reply::Answer(200, page) = reply else { return };
         let shown = page["items"].as_array().map_or(0, Vec::len);
         self.shared.saw(sometimes::BROWSED, shown as u64);
-    }
-
-    pub async fn work(&mut self, queue: &'static str) {
-        let (max, lease_s) = (1 + self.dice.below(4), 1 + self.dice.below(6));
-        for taken in self.receive(queue, max, lease_s).await {
-            match self.dice.below(20) {
-                0 => self.settle(&taken, Op::Release, 0, "failed").await,
-                1 => self.settle(&taken, Op::Release, 0, "handed_back").await,
-                2 => self.settle(&taken, Op::Release, 0, "poison").await,
-                // The client is gone, and its lease lapses.
-                3 => continue,
-                n @ 4..6 => {
-                    let lease_s = 1 + self.dice.below(8);
-                    self.settle(&taken, Op::Extend, lease_s, "").await;
-                    if n == 4 {
-                        self.pause(2_000).await;
-                        self.settle(&taken, Op::Ack, 0, "").await;
-                    }
-                }
-                // The client acknowledges, perhaps after its lease has ended.
-                6 => {
-                    self.pause(lease_s * 2_000).await;
-                    self.settle(&taken, Op::Ack, 0, "").await;
-                }
-                _ => self.settle(&taken, Op::Ack, 0, "").await,
-            }
-        }
     }
 
     async fn purge(&mut self, queue: &'static str) {

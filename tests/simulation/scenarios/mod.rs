@@ -1,9 +1,10 @@
-//! Clients that check their own laws: reused keys, racing keys, moves, timers, listings and group order.
+//! Clients that check their own laws: reused keys, racing keys, moves, timers, listings, group order and management.
 //!
 //! The laws of `common::check` identify a message by its queue and body. These clients send one body several times
 //! or move it between queues, so each keeps its own records and checks them once its queues are empty.
 
 mod keys;
+mod management;
 mod moves;
 mod order;
 mod timers;
@@ -64,7 +65,10 @@ impl Session {
     }
 
     async fn receive(&mut self, source: &'static str, max: u64, lease_s: u64) -> Vec<Delivery> {
-        let request = json!({ "max_messages": max, "lease_seconds": lease_s });
+        self.lease(source, json!({ "max_messages": max, "lease_seconds": lease_s })).await
+    }
+
+    async fn lease(&mut self, source: &'static str, request: Value) -> Vec<Delivery> {
         let began_ms = now_ms();
         let reply = self.call(Method::POST, &format!("{source}/leases"), Some(request)).await;
         let Reply::Answer(200, response) = reply else { return Vec::new() };
@@ -73,6 +77,22 @@ impl Session {
             Delivery { source, id, body, receipt, began_ms, ended_ms: now_ms() }
         };
         response["messages"].as_array().unwrap().iter().map(delivery).collect()
+    }
+
+    /// All pages of a listing; `None` if one of them failed.
+    async fn list(&mut self, source: &str) -> Option<Vec<Value>> {
+        let (mut items, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let path = format!("{source}/messages?limit=8{cursor}");
+            let Reply::Answer(200, page) = self.call(Method::GET, &path, None).await else {
+                return None;
+            };
+            items.extend_from_slice(page["items"].as_array().unwrap());
+            match page["next_cursor"].as_str() {
+                Some(next) => cursor = format!("&cursor={next}"),
+                None => return Some(items),
+            }
+        }
     }
 
     async fn ack(&mut self, delivery: &Delivery) -> Reply {
@@ -101,9 +121,7 @@ impl Session {
             }
             let mut is_done = true;
             for path in links.iter().chain(sources) {
-                let is_drained = |stats: &Value| is_empty(stats) && stats["approximate"] == false;
-                let reply = self.call(Method::GET, path, None).await;
-                is_done &= matches!(reply, Reply::Answer(200, view) if is_drained(&view["stats"]));
+                is_done &= self.is_drained(path).await;
             }
             if is_done {
                 return deliveries;
@@ -112,6 +130,14 @@ impl Session {
         }
         self.violation(format!("not_drained: {links:?} {sources:?}"));
         deliveries
+    }
+
+    /// Whether all replicas agree that a queue or subscription is empty.
+    async fn is_drained(&mut self, path: &str) -> bool {
+        let Reply::Answer(200, view) = self.call(Method::GET, path, None).await else {
+            return false;
+        };
+        is_empty(&view["stats"]) && view["stats"]["approximate"] == false
     }
 
     /// Records a broken law.
@@ -140,16 +166,23 @@ fn acknowledged(reply: &Reply) -> Option<&Value> {
 /// Starts the scenarios of a seed. Each seed runs half of them, which keeps a run short.
 pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
     let session = |process| Session::new(shared, (seed, nodes), process);
-    if (seed / 32 + seed / 16 + seed / 8 + seed).is_multiple_of(2) {
-        vec![
+    let is_first_half = (seed / 32 + seed / 16 + seed / 8 + seed).is_multiple_of(2);
+    let mut tasks = Vec::new();
+    if is_first_half || shared.runs_all_scenarios {
+        tasks.extend([
             spawn_local(keys::reuse([0, 1].map(session))),
             spawn_local(moves::run([2, 3, 4].map(session))),
-        ]
-    } else {
-        vec![
+            spawn_local(management::of_subscription(session(12))),
+        ]);
+    }
+    if !is_first_half || shared.runs_all_scenarios {
+        tasks.extend([
             spawn_local(keys::race([5, 6, 7].map(session))),
             spawn_local(timers::run([8, 9].map(session))),
             spawn_local(order::run([10, 11].map(session))),
-        ]
+            spawn_local(management::of_queue(session(13))),
+            spawn_local(management::delete_topics(session(14))),
+        ]);
     }
+    tasks
 }

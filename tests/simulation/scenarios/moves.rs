@@ -1,11 +1,11 @@
 //! Moves and redrives beside a running worker. No message is lost, and a 204 is final unless a move was
 //! interrupted.
 
-use super::{Delivery, IN_FLIGHT_MS, Session, acknowledged, now_ms};
+use super::{Delivery, IN_FLIGHT_MS, Session, acknowledged, now_ms, text};
 use crate::common::reply::Reply;
 use crate::sometimes;
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -23,16 +23,30 @@ struct Work {
     acked_ms: BTreeMap<String, Option<u64>>,
 }
 
+/// What the mover did.
+#[derive(Default)]
+struct Moves {
+    /// The times in which a move may have been interrupted between its copy and its acknowledgement.
+    interrupted: Vec<Range<u64>>,
+    /// By the id that a request named: when its move was confirmed, in ms.
+    moved_ms: BTreeMap<String, u64>,
+}
+
 pub(super) async fn run([mut sender, mut worker, mut mover]: [Session; 3]) {
     for queue in [LEFT, RIGHT] {
         sender.0.put(queue, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
     }
     sender.0.put(FRAIL, &json!({ "max_failures": 1, "dead_letter": "right" })).await;
-    let (sent, mut work, interrupted) =
+    let (sent, mut work, Moves { interrupted, moved_ms }) =
         tokio::join!(send(&mut sender), work(&mut worker), move_around(&mut mover));
     for delivery in worker.drain(&[], &QUEUES).await {
         work.acked_ms.entry(delivery.body.clone()).or_default();
         work.deliveries.push(delivery);
+    }
+    for delivery in &work.deliveries {
+        if let Some(ms) = moved_ms.get(&delivery.id).filter(|ms| **ms < delivery.began_ms) {
+            worker.violation(format!("back_after_move: moved by id at {ms} ms: {delivery:?}"));
+        }
     }
     for (body, sent_ms) in sent {
         let Some(acked_ms) = work.acked_ms.get(&body) else {
@@ -98,30 +112,52 @@ async fn work(session: &mut Session) -> Work {
     work
 }
 
-/// Returns the times in which a move may have been interrupted between its copy and its acknowledgement.
-async fn move_around(session: &mut Session) -> Vec<Range<u64>> {
-    let mut interrupted = Vec::new();
+async fn move_around(session: &mut Session) -> Moves {
+    let mut moves = Moves::default();
     while session.is_running() {
         session.0.pause(1_500).await;
-        let (path, request) = match session.below(3) {
-            0 => (format!("{LEFT}/moves"), json!({ "to": "right", "max_messages": 1_000 })),
-            1 => (format!("{RIGHT}/moves"), json!({ "to": "left", "max_messages": 1_000 })),
-            _ => (format!("{RIGHT}/redrives"), json!({ "max_messages": 1_000 })),
+        let (source, action, mut request) = match session.below(3) {
+            0 => (LEFT, "moves", json!({ "to": "right", "max_messages": 1_000 })),
+            1 => (RIGHT, "moves", json!({ "to": "left", "max_messages": 1_000 })),
+            _ => (RIGHT, "redrives", json!({ "max_messages": 1_000 })),
         };
+        let ids = choose_ids(session, source, action == "redrives").await;
+        if !ids.is_empty() {
+            request["message_ids"] = json!(ids);
+        }
         let began_ms = now_ms();
-        match session.call(Method::POST, &path, Some(request)).await {
+        match session.call(Method::POST, &format!("{source}/{action}"), Some(request)).await {
             Reply::Answer(200, result) if result["remaining_count"] == 0 => {
-                let point = if path.ends_with("moves") {
-                    sometimes::MOVED_BY_HAND
-                } else {
-                    sometimes::SENT_BACK
+                let point = match (action, ids.is_empty()) {
+                    ("moves", true) => sometimes::MOVED_BY_HAND,
+                    ("moves", false) => sometimes::MOVED_BY_ID,
+                    (_, true) => sometimes::SENT_BACK,
+                    (_, false) => sometimes::SENT_BACK_BY_ID,
                 };
-                session.0.shared.saw(point, result["moved_count"].as_u64().unwrap());
+                let [moved, skipped] =
+                    ["moved_count", "skipped_count"].map(|field| result[field].as_u64().unwrap());
+                session.0.shared.saw(point, moved);
+                if !ids.is_empty() && moved + skipped != ids.len() as u64 {
+                    session.violation(format!("miscounted: {action} of {ids:?}: {result}"));
+                } else if skipped == 0 {
+                    moves.moved_ms.extend(ids.into_iter().map(|id| (id, now_ms())));
+                }
             }
             Reply::NotSent => {}
-            Reply::Answer(..) => interrupted.push(began_ms..now_ms()),
-            Reply::Lost => interrupted.push(began_ms..now_ms() + IN_FLIGHT_MS),
+            Reply::Answer(..) => moves.interrupted.push(began_ms..now_ms()),
+            Reply::Lost => moves.interrupted.push(began_ms..now_ms() + IN_FLIGHT_MS),
         }
     }
-    interrupted
+    moves
+}
+
+/// The ids that a move or redrive names. None in half of the calls: it then takes the oldest messages.
+async fn choose_ids(session: &mut Session, source: &str, is_redrive: bool) -> Vec<String> {
+    if session.below(2) == 0 {
+        return Vec::new();
+    }
+    let items = session.list(source).await.unwrap_or_default();
+    let is_eligible = |item: &&Value| !is_redrive || item["dead_letter"].is_object();
+    // The newest ones, so that a request which ignored the ids would move others.
+    items.iter().rev().filter(is_eligible).take(2).map(|item| text(&item["id"])).collect()
 }

@@ -133,7 +133,11 @@ async fn watch(session: &mut Session) -> (Vec<Delivery>, Vec<Listing>) {
     let (mut deliveries, mut listings) = (Vec::new(), Vec::new());
     while session.is_running() {
         session.0.pause(1_000).await;
-        listings.extend(list(session).await);
+        let began_ms = now_ms();
+        if let Some(items) = session.list(QUEUE).await {
+            let states = items.iter().map(|item| (text(&item["id"]), text(&item["state"])));
+            listings.push((began_ms, now_ms(), states.collect()));
+        }
         if session.below(4) == 0 {
             for delivery in session.receive(QUEUE, 4, 3).await {
                 session.ack(&delivery).await;
@@ -142,20 +146,4 @@ async fn watch(session: &mut Session) -> (Vec<Delivery>, Vec<Listing>) {
         }
     }
     (deliveries, listings)
-}
-
-async fn list(session: &mut Session) -> Option<Listing> {
-    let (began_ms, mut states, mut cursor) = (now_ms(), BTreeMap::new(), String::new());
-    loop {
-        let path = format!("{QUEUE}/messages?limit=8{cursor}");
-        let Reply::Answer(200, page) = session.call(Method::GET, &path, None).await else {
-            return None;
-        };
-        let items = page["items"].as_array().unwrap().iter();
-        states.extend(items.map(|item| (text(&item["id"]), text(&item["state"]))));
-        match page["next_cursor"].as_str() {
-            Some(next) => cursor = format!("&cursor={next}"),
-            None => return Some((began_ms, now_ms(), states)),
-        }
-    }
 }

@@ -1,0 +1,301 @@
+//! What a manager does to a queue or subscription: gets and lists messages, ends leases, redrives and purges.
+//! One sequential client uses each source, so it knows the state of a message unless a response was lost.
+
+use super::{Delivery, IN_FLIGHT_MS, Session, acknowledged, now_ms, text};
+use crate::common::reply::Reply;
+use crate::sometimes;
+use crate::workload::DRAIN;
+use hyper::Method;
+use serde_json::json;
+use std::collections::BTreeMap;
+
+const QUEUE: &str = "queues/managed";
+const TOPIC: &str = "topics/managed";
+const SUBSCRIPTION: &str = "topics/managed/subscriptions/all";
+const BRIEF_TOPIC: &str = "topics/brief";
+const BRIEF_SUBSCRIPTION: &str = "topics/brief/subscriptions/all";
+const LEASE_S: u64 = 6;
+
+/// What the client knows about an acknowledged message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// No manager has tried to end a lease of it.
+    Fresh,
+    /// Not a dead letter: it was handed back or redriven.
+    Live,
+    Dead,
+    /// A request of unknown outcome may kill or redrive it at any time.
+    Unknown,
+    /// Acknowledged or purged.
+    Gone,
+}
+
+#[derive(Debug)]
+struct Message {
+    body: String,
+    state: State,
+    /// Whether an acknowledgement or purge may have removed it.
+    may_be_gone: bool,
+}
+
+struct Manager {
+    session: Session,
+    source: &'static str,
+    /// By id.
+    messages: BTreeMap<String, Message>,
+    /// Until when a purge of unknown outcome may take effect, in ms.
+    purging_until_ms: u64,
+    /// The same for a redrive of all dead letters.
+    redriving_until_ms: u64,
+}
+
+pub(super) async fn of_queue(mut session: Session) {
+    session.0.put(QUEUE, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
+    Manager::new(session, QUEUE).run(QUEUE).await;
+}
+
+pub(super) async fn of_subscription(mut session: Session) {
+    session.0.put(TOPIC, &json!({})).await;
+    session.0.put(SUBSCRIPTION, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
+    Manager::new(session, SUBSCRIPTION).run(TOPIC).await;
+}
+
+impl Manager {
+    fn new(session: Session, source: &'static str) -> Self {
+        Self {
+            session,
+            source,
+            messages: BTreeMap::new(),
+            purging_until_ms: 0,
+            redriving_until_ms: 0,
+        }
+    }
+
+    async fn run(mut self, target: &str) {
+        while self.session.is_running() {
+            match self.session.below(24) {
+                0..7 => self.send(target).await,
+                7..10 => self.get().await,
+                10..12 => self.list().await,
+                12..19 => self.consume().await,
+                19..23 => self.redrive().await,
+                _ => self.purge().await,
+            }
+            self.session.0.pause(300).await;
+        }
+        self.drain().await;
+    }
+
+    fn violation(&self, law: &str, id: &str) {
+        let (source, message) = (self.source, self.messages.get(id));
+        self.session.violation(format!("{law}: {source} {id} at {} ms: {message:?}", now_ms()));
+    }
+
+    /// The ids of the messages that certainly exist and match `filter`.
+    fn ids(&self, filter: impl Fn(State) -> bool) -> Vec<String> {
+        let present = self.messages.iter().filter(|(_, it)| !it.may_be_gone && filter(it.state));
+        present.map(|(id, _)| id.clone()).collect()
+    }
+
+    fn choose(&mut self, ids: &[String]) -> Option<String> {
+        ids.get(self.session.below(ids.len().max(1) as u64) as usize).cloned()
+    }
+
+    fn set_state(&mut self, id: &str, state: State) {
+        self.messages.get_mut(id).unwrap().state = state;
+    }
+
+    async fn send(&mut self, target: &str) {
+        let (body, may_be_gone) = (format!("t{}", now_ms()), now_ms() < self.purging_until_ms);
+        if let Some(result) =
+            acknowledged(&self.session.send(target, json!({ "body": body })).await)
+        {
+            let message = Message { body, state: State::Fresh, may_be_gone };
+            self.messages.insert(text(&result["id"]), message);
+        }
+    }
+
+    async fn get(&mut self) {
+        let Some(id) = self.choose(&self.ids(|_| true)) else { return };
+        match self.session.call(Method::GET, &format!("{}/messages/{id}", self.source), None).await
+        {
+            Reply::Answer(200, it) if it["id"] == id && it["body"] == self.messages[&id].body => {
+                self.session.0.shared.saw(sometimes::FOUND_BY_ID, 1);
+            }
+            Reply::Answer(200 | 404, _) => self.violation("get_wrong", &id),
+            _ => {}
+        }
+    }
+
+    async fn list(&mut self) {
+        let Some(items) = self.session.list(self.source).await else { return };
+        for id in self.ids(|_| true) {
+            self.session.0.shared.saw(sometimes::LISTED, 1);
+            if !items.iter().any(|item| item["id"] == id) {
+                self.violation("listing_incomplete", &id);
+            }
+        }
+    }
+
+    /// Receives messages, and checks that each was allowed to come from the ready or the dead ones.
+    async fn receive(&mut self, from: &str, max: u64) -> Vec<Delivery> {
+        let request = json!({ "from": from, "max_messages": max, "lease_seconds": LEASE_S });
+        let deliveries = self.session.lease(self.source, request).await;
+        for Delivery { id, .. } in &deliveries {
+            match (self.messages.get(id).map(|message| message.state), from) {
+                (Some(State::Gone), _) => self.violation("back_after_removal", id),
+                (Some(State::Dead), "ready") => self.violation("dead_delivered", id),
+                (Some(State::Fresh | State::Live), "dead") => self.violation("still_dead", id),
+                _ => {}
+            }
+        }
+        deliveries
+    }
+
+    async fn consume(&mut self) {
+        for delivery in self.receive("ready", 1).await {
+            // Only once for each message, because a delayed request could end a later lease.
+            if self.ids(|state| state == State::Fresh).contains(&delivery.id) {
+                self.end_lease(&delivery).await;
+            } else {
+                self.ack(&delivery).await;
+            }
+        }
+    }
+
+    async fn ack(&mut self, delivery: &Delivery) {
+        let reply = self.session.ack(delivery).await;
+        let Some(message) = self.messages.get_mut(&delivery.id) else { return };
+        match reply {
+            Reply::Answer(204, _) => (message.state, message.may_be_gone) = (State::Gone, true),
+            Reply::Answer(400..500, _) | Reply::NotSent => {}
+            _ => message.may_be_gone = true,
+        }
+    }
+
+    /// A running lease must be found, and its receipt must be invalid afterwards.
+    async fn end_lease(&mut self, Delivery { source, id, receipt, began_ms, .. }: &Delivery) {
+        let (outcome, state) = match self.session.below(3) {
+            0 => ("handed_back", State::Live),
+            _ if now_ms() < self.redriving_until_ms => ("poison", State::Unknown),
+            _ => ("poison", State::Dead),
+        };
+        let path = format!("{source}/messages/{id}/releases");
+        self.set_state(id, State::Unknown);
+        match self.session.call(Method::POST, &path, Some(json!({ "outcome": outcome }))).await {
+            Reply::Answer(204, _) => {
+                self.set_state(id, state);
+                self.session.0.shared.saw(sometimes::LEASE_ENDED, 1);
+                let (path, request) =
+                    (format!("{source}/leases/{receipt}"), json!({ "lease_seconds": LEASE_S }));
+                let reply = self.session.call(Method::PATCH, &path, Some(request)).await;
+                if let Reply::Answer(200, _) = reply {
+                    self.violation("lease_survived", id);
+                }
+            }
+            Reply::Answer(404 | 409, _) if now_ms() < began_ms + LEASE_S * 1_000 => {
+                self.violation("lease_not_found", id);
+            }
+            _ => {}
+        }
+    }
+
+    /// Redrives one dead letter by its id, or all of them.
+    async fn redrive(&mut self) {
+        let mut ids = self.ids(|state| state == State::Dead);
+        let Some(id) = self.choose(&ids) else { return };
+        let is_by_id = self.session.below(3) > 0;
+        let request = if is_by_id { json!({ "message_ids": [id] }) } else { json!({}) };
+        // The count in the response identifies the messages only if no others can be among them.
+        let mut is_exact = true;
+        if is_by_id {
+            ids = vec![id];
+        } else {
+            let may_be_dead = |it: &Message| matches!(it.state, State::Dead | State::Unknown);
+            let all = self.messages.iter().filter(|(_, it)| may_be_dead(it));
+            let all: Vec<_> = all.map(|(id, _)| id.clone()).collect();
+            (is_exact, ids) = (all == ids, all);
+        }
+        let path = format!("{}/redrives", self.source);
+        let reply = self.session.call(Method::POST, &path, Some(request)).await;
+        let is_done = is_exact
+            && matches!(&reply, Reply::Answer(200, result) if result["moved_count"] == ids.len());
+        if !is_by_id && !matches!(reply, Reply::Answer(200, _) | Reply::NotSent) {
+            self.redriving_until_ms = now_ms() + IN_FLIGHT_MS;
+        }
+        let point = if is_by_id { sometimes::REDRIVEN_BY_ID } else { sometimes::REDRIVEN };
+        self.session.0.shared.saw(point, u64::from(is_done));
+        for id in ids {
+            self.set_state(&id, if is_done { State::Live } else { State::Unknown });
+        }
+    }
+
+    async fn purge(&mut self) {
+        let path = format!("{}/messages", self.source);
+        let is_done = match self.session.call(Method::DELETE, &path, None).await {
+            Reply::Answer(200, _) => true,
+            Reply::Answer(400..500, _) | Reply::NotSent => return,
+            _ => false,
+        };
+        if !is_done {
+            self.purging_until_ms = now_ms() + IN_FLIGHT_MS;
+        } else if self.source == SUBSCRIPTION {
+            let purged = self.ids(|_| true).len() as u64;
+            self.session.0.shared.saw(sometimes::SUBSCRIPTION_PURGED, purged);
+        }
+        for message in self.messages.values_mut() {
+            message.may_be_gone = true;
+            if is_done {
+                message.state = State::Gone;
+            }
+        }
+    }
+
+    /// Consumes the ready and the dead messages. Every message that nothing has removed must be among them.
+    async fn drain(&mut self) {
+        let until_ms = now_ms() + DRAIN.as_millis() as u64;
+        loop {
+            for from in ["ready", "dead"] {
+                for delivery in self.receive(from, 100).await {
+                    self.ack(&delivery).await;
+                }
+            }
+            if self.session.is_drained(self.source).await {
+                break;
+            }
+            if now_ms() >= until_ms {
+                return self.session.violation(format!("not_drained: {}", self.source));
+            }
+            self.session.0.pause(1_000).await;
+        }
+        self.ids(|_| true).iter().for_each(|id| self.violation("lost", id));
+    }
+}
+
+/// Deletes a topic that has messages and creates it again. The new subscription must not deliver the old messages.
+pub(super) async fn delete_topics(mut session: Session) {
+    let (mut published, mut deleted) = (Vec::new(), Vec::new());
+    while session.is_running() {
+        let mut is_new = true;
+        for path in [BRIEF_TOPIC, BRIEF_SUBSCRIPTION] {
+            let reply = session.call(Method::PUT, path, Some(json!({}))).await;
+            is_new &= matches!(reply, Reply::Answer(201, _));
+        }
+        // Only a confirmed creation is known to every node (G10).
+        if is_new && !deleted.is_empty() {
+            session.0.shared.saw(sometimes::TOPIC_RECREATED, 1);
+            let deliveries = session.receive(BRIEF_SUBSCRIPTION, 10, 1).await;
+            if let Some(old) = deliveries.iter().find(|it| deleted.contains(&it.body)) {
+                session.violation(format!("back_after_delete: {old:?}"));
+            }
+        }
+        let body = format!("b{}", now_ms());
+        if acknowledged(&session.send(BRIEF_TOPIC, json!({ "body": body })).await).is_some() {
+            published.push(body);
+        }
+        if let Reply::Answer(204, _) = session.call(Method::DELETE, BRIEF_TOPIC, None).await {
+            deleted.append(&mut published);
+        }
+        session.0.pause(8_000).await;
+    }
+}
