@@ -15,6 +15,7 @@ mod clock;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
+mod coverage;
 mod deaths;
 mod disk;
 mod faults;

@@ -1,0 +1,47 @@
+//! Every API operation that changes or lists messages must have a simulated client.
+
+use crate::cluster::{CLIENTS, Cluster};
+use crate::workload::{self, Shared};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+use tertulia_api::spec::operations::{OPERATIONS, Operation};
+
+const SEED: u64 = 1;
+/// The clients need a few simulated seconds. Only a failing test runs for this long.
+const TIME_LIMIT: Duration = Duration::from_secs(60);
+
+/// Exemptions are listed instead of requirements, so that a new operation needs a client by default.
+const EXEMPT_TAGS: [&str; 5] = ["users", "sessions", "api_keys", "backlogs", "operations"];
+const EXEMPT_IDS: [&str; 5] =
+    ["list_queues", "list_topics", "get_topic", "list_subscriptions", "try_filters"];
+
+fn needs_client(operation: &Operation) -> bool {
+    let is_exempt = EXEMPT_TAGS.contains(&operation.tag) || EXEMPT_IDS.contains(&operation.id);
+    !is_exempt && !operation.path.contains("/grants")
+}
+
+/// Runs the real clients against one healthy node, until each operation has succeeded for one of them.
+#[test]
+fn every_operation_on_messages_has_a_client() {
+    if crate::number("SIM_SEED").is_some() {
+        return;
+    }
+    let mut missing: BTreeSet<_> =
+        OPERATIONS.iter().filter(|operation| needs_client(operation)).map(|it| it.id).collect();
+    crate::rng::seed_thread(SEED);
+    let shared = Rc::new(Shared { runs_all_scenarios: true, ..Shared::default() });
+    let (cluster, mut sim) = (Cluster::new(SEED, (1, 1), shared.clone()), crate::world(SEED));
+    cluster.enter(&mut sim);
+    let clients = workload::clients(shared.clone(), SEED, 1, &[]);
+    sim.client(CLIENTS, async move {
+        clients.await;
+        Ok(())
+    });
+    while !missing.is_empty() && sim.elapsed() < TIME_LIMIT {
+        sim.step().unwrap();
+        missing.retain(|id| !shared.succeeded.borrow().contains(id));
+    }
+    println!("coverage: {:?} simulated", sim.elapsed());
+    assert!(missing.is_empty(), "no simulated client has succeeded with {missing:?}");
+}
