@@ -14,6 +14,7 @@
 //! Self-contained: use it with `#[path = "../common/fault_disk.rs"] mod fault_disk;`.
 #![allow(dead_code, missing_docs)]
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -22,6 +23,8 @@ use tertulia_store::StoreSettings;
 
 const SECTOR: usize = 512;
 const BLOCK: usize = 4096;
+/// The text of the error with which a read fails.
+pub const READ_ERROR: &str = "EIO on read";
 
 /// Settings for a store in memory: a few dozen commits fill a segment.
 pub const SMALL_STORE: StoreSettings =
@@ -73,6 +76,15 @@ struct FileState {
     taken: Vec<bool>,
     /// `now` shows writes that a failed sync has forgotten.
     shows_lost: bool,
+    /// Offsets that cannot be read until they are written or discarded. They outlast restarts and power losses.
+    bad_sectors: BTreeSet<u64>,
+}
+
+/// How many reads have failed, by cause.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FailedReads {
+    pub transient: u64,
+    pub bad_sector: u64,
 }
 
 #[derive(Debug, Default)]
@@ -83,8 +95,9 @@ struct State {
     fail_sync: bool,
     fail_writes: bool,
     fail_journal_reads: bool,
-    /// An offset in the tables' file that cannot be read.
-    bad_sector: Option<u64>,
+    /// How many of the next reads fail.
+    reads_to_fail: u64,
+    failed_reads: FailedReads,
     hold_sync: bool,
     syncs_held: usize,
     cap: Option<u64>,
@@ -116,6 +129,7 @@ impl FaultDisk {
             pending: Vec::new(),
             taken: file.chunks(BLOCK).map(|block| block != [0; BLOCK]).collect(),
             shows_lost: false,
+            bad_sectors: BTreeSet::new(),
         });
         disk
     }
@@ -136,6 +150,9 @@ impl FaultDisk {
             state.files.each_ref().map(|file| file.after_power_loss(&mut random, kept_percent));
         let next = Self::with_image(image_of([&tables, &journal]));
         next.lock().ballast_bytes = state.ballast_bytes;
+        for (new, old) in next.lock().files.iter_mut().zip(&state.files) {
+            new.bad_sectors.clone_from(&old.bad_sectors);
+        }
         next
     }
 
@@ -153,6 +170,7 @@ impl FaultDisk {
                 pending: std::mem::take(&mut file.pending),
                 taken: file.taken.clone(),
                 shows_lost: file.shows_lost,
+                bad_sectors: file.bad_sectors.clone(),
             });
             (next.cap, next.ballast_bytes) = (state.cap, state.ballast_bytes);
             next.has_had_ballast = state.has_had_ballast;
@@ -197,7 +215,29 @@ impl FaultDisk {
 
     /// Reads of the tables that include this offset fail with EIO, until a write there remaps the sector.
     pub fn fail_table_reads_at(&self, offset: u64) {
-        self.lock().bad_sector = Some(offset);
+        self.lock().files[0].bad_sectors.insert(offset);
+    }
+
+    /// The same for an offset of the image, which may be in either file.
+    pub fn fail_reads_at(&self, offset: usize) {
+        let mut state = self.lock();
+        let (file, offset) = state.locate(offset);
+        file.bad_sectors.insert(offset as u64);
+    }
+
+    /// Makes all bad sectors readable again, with their contents intact.
+    pub fn clear_bad_sectors(&self) {
+        self.lock().files.iter_mut().for_each(|file| file.bad_sectors.clear());
+    }
+
+    /// The next `count` reads of either file fail with EIO.
+    pub fn fail_next_reads(&self, count: u64) {
+        self.lock().reads_to_fail = count;
+    }
+
+    /// The reads that have failed since the last call.
+    pub fn take_failed_reads(&self) -> FailedReads {
+        std::mem::take(&mut self.lock().failed_reads)
     }
 
     /// The size of the disk in bytes; `None`: unlimited.
@@ -279,12 +319,21 @@ impl FaultDisk {
     /// Flips bits of one byte of the image, without a write that the store would know of.
     pub fn flip(&self, offset: usize, mask: u8) {
         let mut state = self.lock();
-        let (offset, tables) = (offset - size_of::<usize>(), state.files[0].now.len());
-        let (file, offset) = if offset < tables { (0, offset) } else { (1, offset - tables) };
-        let file = &mut state.files[file];
+        let (file, offset) = state.locate(offset);
         file.now[offset] ^= mask;
         if let Some(byte) = file.durable.get_mut(offset) {
             *byte ^= mask;
+        }
+    }
+
+    /// Zeroes the block that has this offset of the image, without a write that the store would know of.
+    pub fn zero_block(&self, offset: usize) {
+        let mut state = self.lock();
+        let (file, offset) = state.locate(offset);
+        for bytes in [&mut file.now, &mut file.durable] {
+            if let Some(block) = bytes.chunks_mut(BLOCK).nth(offset / BLOCK) {
+                block.fill(0);
+            }
         }
     }
 }
@@ -306,6 +355,13 @@ impl Pending {
 }
 
 impl State {
+    /// The file that has an offset of the image, and the offset in that file.
+    fn locate(&mut self, offset: usize) -> (&mut FileState, usize) {
+        let (offset, tables) = (offset - size_of::<usize>(), self.files[0].now.len());
+        let (file, offset) = if offset < tables { (0, offset) } else { (1, offset - tables) };
+        (&mut self.files[file], offset)
+    }
+
     fn taken_bytes(&self) -> u64 {
         self.ballast_bytes + self.files.iter().map(FileState::taken_bytes).sum::<u64>()
     }
@@ -377,6 +433,11 @@ impl FileState {
     }
 
     fn put(&mut self, pending: Pending) {
+        let replaced = match &pending {
+            Pending::Write(offset, bytes) => *offset..offset + bytes.len() as u64,
+            Pending::Len(len) => *len..u64::MAX,
+        };
+        self.bad_sectors.retain(|at| !replaced.contains(at));
         pending.apply(&mut self.now);
         self.taken.resize(self.now.len().div_ceil(BLOCK), false);
         self.pending.push(pending);
@@ -424,10 +485,15 @@ impl BlockFile for FaultFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let state = self.0.lock();
-        let is_hit = |at| (offset..offset + out.len() as u64).contains(&at);
-        if [state.bad_sector.is_some_and(is_hit), state.fail_journal_reads][self.1] {
-            return Err(io::Error::other("EIO on read"));
+        let mut state = self.0.lock();
+        let range = offset..offset.saturating_add(out.len() as u64);
+        let is_bad = state.files[self.1].bad_sectors.range(range).next().is_some();
+        let is_transient = state.reads_to_fail > 0;
+        state.reads_to_fail -= u64::from(is_transient);
+        state.failed_reads.transient += u64::from(is_transient);
+        state.failed_reads.bad_sector += u64::from(is_bad);
+        if is_bad || is_transient || (self.1 == 1 && state.fail_journal_reads) {
+            return Err(io::Error::other(READ_ERROR));
         }
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let end = offset.saturating_add(out.len());
@@ -442,9 +508,6 @@ impl BlockFile for FaultFile {
         if state.fail_writes {
             return Err(io::Error::other("EIO on write"));
         }
-        state
-            .bad_sector
-            .take_if(|at| self.1 == 0 && (offset..offset + bytes.len() as u64).contains(at));
         let new = state.files[self.1].new_blocks(offset, bytes.len());
         let needed = (new.len() * BLOCK) as u64;
         state.is_out_of_room =

@@ -1,7 +1,9 @@
 //! The nodes of a run: machines with a disk and clocks that outlive the processes on them.
 
+mod damage;
+
 use crate::clock::{SimClock, sim_now};
-use crate::disk::{End, METADATA, SimDisk, Tempo, table_of};
+use crate::disk::{Damage, End, SimDisk, Tempo};
 use crate::faults::Fault;
 use crate::link::HTTP_PORT;
 use crate::net::SimNet;
@@ -72,8 +74,8 @@ struct Machine {
     told: Notify,
     /// All other disks are lost: its node is to go on as a cluster of its own.
     recovers: Cell<bool>,
-    /// Which bit is flipped before its next process starts.
-    rots: Cell<Option<u64>>,
+    /// Where and how its disk is damaged before its next process starts.
+    rots: Cell<Option<(u64, Damage)>>,
     /// Set while the disk fails: the fate of unsynced writes at the process's end, and how long it is down.
     failing: Cell<Option<(u64, u64)>>,
 }
@@ -360,11 +362,14 @@ impl Cluster {
                 disk.life().set_cap(Some(disk.life().taken_bytes() + spare_bytes));
                 later(ms);
             }
-            Fault::Flip { node, place, at_rest: true } if may_rot && running(node) => {
-                self.machines[node].rots.set(Some(place));
+            Fault::Damage { node, place, damage, at_rest: true } if may_rot && running(node) => {
+                self.machines[node].rots.set(Some((place, damage)));
                 self.machines[node].told.notify_waiters();
             }
-            Fault::Flip { node, place, .. } if may_lose => self.flip(node, place),
+            Fault::Damage { node, place, damage, .. } if may_lose => {
+                self.damage(node, place, damage)
+            }
+            Fault::FailReads { node, count } if may_lose => self.fail_reads(node, count),
             Fault::ClockStep { node, by_ms } if self.may_be_wrong(node) => {
                 self.machines[node].clock.step(by_ms)
             }
@@ -406,19 +411,6 @@ impl Cluster {
             }
             // The fault cannot happen now: the node does not run, or the cluster may not lose it.
             _ => {}
-        }
-    }
-
-    /// Flips a bit on a machine's disk. A node alone has each piece of metadata twice and messages once: it
-    /// loses nothing as long as the flips of a run keep to one table of metadata.
-    fn flip(&self, at: usize, place: u64) {
-        let table = match self.machines.len() {
-            1 => METADATA[(self.seed / 4) as usize % METADATA.len()],
-            _ => table_of(place),
-        };
-        let is_flipped = self.machines[at].disk.borrow_mut().flip(table, place);
-        if let Some(point) = sometimes::of_flip(table).filter(|_| is_flipped) {
-            self.shared.saw(point, 1);
         }
     }
 
@@ -475,13 +467,14 @@ impl Cluster {
             others.for_each(|at| self.end(sim, at, End::Wiped, LOST_MS));
         }
         for (at, machine) in self.machines.iter().enumerate() {
+            self.count_failed_reads(at);
             let is_cut = machine.disk.borrow().life().power_is_off();
             let process = machine.process.borrow().clone();
             match (process, machine.losing.get()) {
                 (Process::Down(until), _) if until <= now_ms => {
                     machine.disk.borrow_mut().copy(now_ms);
-                    if let Some(place) = machine.rots.take() {
-                        self.flip(at, place);
+                    if let Some((place, damage)) = machine.rots.take() {
+                        self.damage(at, place, damage);
                     }
                     if machine.disk.borrow().life().shows_lost_writes() {
                         self.shared.saw(sometimes::CACHE_LIED, 1);
@@ -497,6 +490,7 @@ impl Cluster {
                     self.note(sim, &format!("{} ended: {why}", machine.name));
                     let has_starved = machine.disk.borrow().life().has_failed_for_room();
                     assert!(!has_starved, "R9: {} has ended for lack of room: {why}", machine.name);
+                    self.handle_unreadable_store(at, &why);
                     let (end, down_ms) = match machine.failing.get() {
                         _ if machine.is_lost.take() => (End::Wiped, RESTART_MS),
                         Some((fate, down_ms)) if fate.is_multiple_of(2) => (End::Killed, down_ms),

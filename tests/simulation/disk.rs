@@ -1,8 +1,9 @@
 //! A node's disk across restarts, and how slow it is. Each process has a `FaultDisk` of its own, so that a
 //! dead one writes nothing more.
 
-use crate::common::fault_disk::{FaultDisk, Xorshift};
+use crate::common::fault_disk::{FaultDisk, Xorshift, files_of};
 use crate::common::rows::{offsets_of, stored_rows};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -52,6 +53,17 @@ pub enum End {
     Restored(u64),
 }
 
+/// What happens to a stored row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Damage {
+    FlippedBit,
+    /// Its whole page reads as zeros, including the keys and the other rows.
+    ZeroedPage,
+    /// Reads of it fail with EIO until it is overwritten.
+    BadSector,
+}
+
 /// One machine's disk.
 #[derive(Debug)]
 pub struct SimDisk {
@@ -68,8 +80,8 @@ struct Copy {
     image: Vec<u8>,
 }
 
-/// How many rows are looked for in the file before a flip is given up.
-const FLIPS_TRIED: usize = 20;
+/// How many rows are looked for in the file before damage is given up.
+const ROWS_TRIED: usize = 20;
 /// How many copies are kept.
 const COPIES_MAX: usize = 3;
 /// How old a copy must be to be restored. A node reports once a second to the others how far it has come, and
@@ -90,7 +102,7 @@ const TABLES: [Table; 7] = [
 /// The tables of records, and the node's own rows.
 pub const METADATA: [Table; 3] = [Table::Node, Table::Records, Table::Acceptors];
 
-/// The table that a flip strikes in a cluster. A third of the flips strike metadata, a fifth messages.
+/// The table that damage strikes in a cluster. A third of it strikes metadata, a fifth messages.
 pub fn table_of(place: u64) -> Table {
     match (place >> 48) as usize % (3 * METADATA.len()) {
         at if at < METADATA.len() => METADATA[at],
@@ -125,25 +137,36 @@ impl SimDisk {
         self.copies.push_back(Copy { at_ms: now_ms, image: self.life.durable_image() });
     }
 
-    /// Flips a bit of a row in each place where the file has it: the store leaves older copies of pages
-    /// about. If the table is empty, a message is struck instead, unless the table is one of metadata. Returns
-    /// whether there was a row to strike.
-    pub fn flip(&mut self, table: Table, place: u64) -> bool {
+    /// Damages a row in each place where the files have it: the store leaves older copies of pages about. If the
+    /// table is empty, a message is damaged instead, unless the table is one of metadata. Returns the table
+    /// that was hit.
+    pub fn damage(&mut self, mut table: Table, place: u64, damage: Damage) -> Option<Table> {
         let image = self.life.image();
-        let rows = Some(stored_rows(&image, table));
-        let rows = rows.filter(|rows| !rows.is_empty() || METADATA.contains(&table));
-        let sound = rows.unwrap_or_else(|| stored_rows(&image, Table::Messages));
+        let mut rows = stored_rows(&image, table);
+        if rows.is_empty() && !METADATA.contains(&table) {
+            (table, rows) = (Table::Messages, stored_rows(&image, Table::Messages));
+        }
+        // A zeroed block at the journal's end looks like a torn write, which the guarantees exclude.
+        let journal_bytes =
+            if damage == Damage::ZeroedPage { files_of(&image)[1].len() } else { 0 };
+        let image = &image[..image.len() - journal_bytes];
         // A recent row may be in the journal alone: then the next row is tried.
-        let turns = sound.iter().cycle().skip(place as usize % sound.len().max(1));
-        for row in turns.take(sound.len().min(FLIPS_TRIED)) {
-            let found = offsets_of(&image, row);
+        let turns = rows.iter().cycle().skip(place as usize % rows.len().max(1));
+        for row in turns.take(rows.len().min(ROWS_TRIED)) {
+            let found = offsets_of(image, row);
             let (byte, mask) = ((place >> 20) as usize % row.len(), 1 << (place >> 56 & 7));
-            found.iter().for_each(|at| self.life.flip(at + byte, mask));
+            for offset in found.iter().map(|at| at + byte) {
+                match damage {
+                    Damage::FlippedBit => self.life.flip(offset, mask),
+                    Damage::ZeroedPage => self.life.zero_block(offset),
+                    Damage::BadSector => self.life.fail_reads_at(offset),
+                }
+            }
             if !found.is_empty() {
-                return true;
+                return Some(table);
             }
         }
-        false
+        None
     }
 
     /// Whether there is a copy that is old enough to be restored.
@@ -174,8 +197,9 @@ impl SimDisk {
         };
     }
 
-    /// Ends all faults of the disk.
+    /// Ends all faults of the disk. Damage stays until the node repairs it.
     pub fn heal(&self) {
+        self.life.fail_next_reads(0);
         self.life.fail_sync(false);
         self.life.fail_writes(false);
         self.life.set_cap(None);

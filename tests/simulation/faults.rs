@@ -3,6 +3,7 @@
 
 use crate::common::check::{Line, Outcome};
 use crate::common::fault_disk::Xorshift;
+use crate::disk::Damage;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -39,8 +40,10 @@ pub enum Fault {
     SlowSync { node: usize, sync_ms: u64, ms: u64 },
     /// The machine stands still: nothing goes in or out, nothing is written.
     Pause { node: usize, ms: u64 },
-    /// A stored bit is flipped; `at_rest`: while the process is stopped in order and started again.
-    Flip { node: usize, place: u64, at_rest: bool },
+    /// A stored row is damaged; `at_rest`: while the process is stopped in order and started again.
+    Damage { node: usize, place: u64, damage: Damage, at_rest: bool },
+    /// The next `count` reads fail, and later ones succeed again.
+    FailReads { node: usize, count: u64 },
     /// The disk is empty after a restart.
     Wipe { node: usize, down_ms: u64 },
     /// An older copy of the disk is restored.
@@ -56,7 +59,7 @@ pub type Schedule = Vec<(u64, Fault)>;
 
 /// All kinds. The last ones destroy what a node has promised, or strike two nodes at once: they need other
 /// nodes that go on.
-const KINDS: [&str; 19] = [
+const KINDS: [&str; 20] = [
     "kill",
     "restart",
     "power_loss",
@@ -71,14 +74,15 @@ const KINDS: [&str; 19] = [
     "disk_full",
     "slow_sync",
     "pause",
-    "flip",
+    "damage",
+    "fail_reads",
     "wipe",
     "restore",
     "two_away",
     "lose_two",
 ];
 const KINDS_OF_ONE: usize = 15;
-const KINDS_OF_THREE: usize = 17;
+const KINDS_OF_THREE: usize = 18;
 /// The least mean time between two times that two nodes are away, in ms.
 const AWAY_MS: f64 = 15_000.0;
 /// The mean time between attempts to destroy two disks, in ms. In most cases the cluster may not lose two.
@@ -160,9 +164,12 @@ pub fn draw(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
     if has_rest(seed) && nodes == 3 {
         return with_rest(&mut random);
     }
+    // A generator of its own, so that the seeds which once failed keep their other faults.
+    let mut for_reads = Xorshift::new(seed ^ 0xbad_4ead);
     loop {
         let mut schedule = Schedule::new();
         for kind in kinds(nodes) {
+            let random = if kind == "fail_reads" { &mut for_reads } else { &mut random };
             // Few clusters are large enough to lose two nodes, so these kinds are always on there.
             let takes_two = matches!(kind, "two_away" | "lose_two");
             if random.below(2) == 0 && !takes_two {
@@ -181,7 +188,7 @@ pub fn draw(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
                 if at as u64 >= until_ms {
                     break;
                 }
-                schedule.push((at as u64, one(kind, &mut random, seed, nodes)));
+                schedule.push((at as u64, one(kind, random, seed, nodes)));
             }
         }
         schedule.sort_by_key(|(at, _)| *at);
@@ -222,10 +229,17 @@ fn one(kind: &str, random: &mut Xorshift, seed: u64, nodes: usize) -> Fault {
         }
         "slow_sync" => Fault::SlowSync { node, sync_ms: 20 + random.below(1_500), ms },
         "pause" => Fault::Pause { node, ms },
-        "flip" => {
+        "damage" => {
             let place = random.next();
-            Fault::Flip { node: victim, place, at_rest: !place.is_multiple_of(3) }
+            let damage = match (place >> 32) % 5 {
+                0 | 1 => Damage::FlippedBit,
+                2 | 3 => Damage::BadSector,
+                _ => Damage::ZeroedPage,
+            };
+            Fault::Damage { node: victim, place, damage, at_rest: !place.is_multiple_of(3) }
         }
+        // The store tries a page three times, so some of these are hidden by retries and some are not.
+        "fail_reads" => Fault::FailReads { node: victim, count: 1 + random.below(6) },
         "wipe" => Fault::Wipe { node: victim, down_ms },
         "restore" => Fault::Restore { node: victim, down_ms },
         "two_away" => {

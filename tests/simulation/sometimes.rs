@@ -21,9 +21,22 @@ pub const DAMAGED: &str = "a message did not open, and its node knew";
 pub const RENEWED: &str = "a stream whose rows were damaged was copied anew";
 pub const LAST_BYTE: &str = "a node wrote to a disk that was full to the last byte";
 pub const CACHE_LIED: &str = "a node started on a cache that showed what a failed fsync had lost";
-const OWN_ROW_FLIPPED: &str = "a row about the node itself was damaged";
-const RECORD_FLIPPED: &str = "a decided record was damaged";
-const VOTE_FLIPPED: &str = "a vote on a record was damaged";
+pub const READ_FAILED: &str = "a read failed with a transient error";
+pub const BAD_SECTOR_READ: &str = "a read ran into a bad sector";
+pub const PAGE_ZEROED: &str = "a whole page was zeroed";
+const DAMAGED_ROWS: [(Table, &str); 11] = [
+    (Table::Node, "a row about the node itself was damaged"),
+    (Table::Records, "a decided record was damaged"),
+    (Table::Acceptors, "a vote on a record was damaged"),
+    (Table::Streams, "a row of the table `streams` was damaged"),
+    (Table::Messages, "a row of the table `messages` was damaged"),
+    (Table::Sizes, "a row of the table `sizes` was damaged"),
+    (Table::Grants, "a row of the table `grants` was damaged"),
+    (Table::Attempts, "a row of the table `attempts` was damaged"),
+    (Table::Open, "a row of the table `open` was damaged"),
+    (Table::Marks, "a row of the table `marks` was damaged"),
+    (Table::Identities, "a row of the table `identities` was damaged"),
+];
 pub const LIFE_ENDED: &str = "lives of nodes of which nothing was left were forgotten";
 pub const REPLACED: &str = "a new node took the place of a lost one";
 pub const RESIZED: &str = "a cluster grew from one to five, and shrank to one";
@@ -92,9 +105,9 @@ const POINTS: &[&str] = &[
     IN_ORDER,
     LAST_BYTE,
     CACHE_LIED,
-    OWN_ROW_FLIPPED,
-    RECORD_FLIPPED,
-    VOTE_FLIPPED,
+    READ_FAILED,
+    BAD_SECTOR_READ,
+    PAGE_ZEROED,
     MOVED,
     KEYED_REPEAT,
     BURIED,
@@ -149,19 +162,15 @@ pub fn of_change(kind: &str) -> &'static str {
     }
 }
 
-/// The point for a flipped bit in a table of metadata.
-pub fn of_flip(table: Table) -> Option<&'static str> {
-    match table {
-        Table::Node => Some(OWN_ROW_FLIPPED),
-        Table::Records => Some(RECORD_FLIPPED),
-        Table::Acceptors => Some(VOTE_FLIPPED),
-        _ => None,
-    }
+/// The point for a damaged row of a table.
+pub fn of_damaged(table: Table) -> &'static str {
+    DAMAGED_ROWS.iter().find(|(it, _)| *it == table).unwrap().1
 }
 
 /// All points, each with a count of zero.
 pub fn none() -> BTreeMap<String, u64> {
-    POINTS.iter().map(|point| ((*point).to_owned(), 0)).collect()
+    let damaged = DAMAGED_ROWS.iter().map(|(_, point)| point);
+    POINTS.iter().chain(damaged).map(|point| ((*point).to_owned(), 0)).collect()
 }
 
 /// How often each point was reached in a run.
