@@ -1,0 +1,103 @@
+"""Damages the files of a data directory."""
+
+import os
+import struct
+from dataclasses import dataclass
+
+from .plan import FLIP, JOURNAL, SWAP, TRUNCATE, ZERO
+
+PAGE = 4096
+# The share of faults that may hit any byte. The others aim at bytes in use.
+UNAIMED_SHARE = 0.1
+# See src/store/record.rs: checksum, store id, record number, bytes of the index, bytes of the payloads.
+RECORD_HEADER = struct.Struct("<4x16sQII")
+STORE_ID_IN_JOURNAL = slice(16, 32)
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A fault that was injected."""
+
+    kind: str
+    file: str
+    offsets: list  # of the flipped byte, of the pages, or of the new end
+    bit: int | None
+    hits_journal_tail: bool
+
+
+def inject(data_dir, faults, rng):
+    """Injects pairs of kind and file, and returns the `Fault`s. Skips files that are missing or empty."""
+    injected = []
+    for name in dict.fromkeys(file for _, file in faults):
+        try:
+            file = open(data_dir / name, "r+b", buffering=0)
+        except FileNotFoundError:
+            continue
+        with file:
+            if image := file.readall():
+                target = _Target(name, file.fileno(), image, rng)
+                injected += [target.damage(kind) for kind, planned in faults if planned == name]
+    return injected
+
+
+class _Target:
+    """An open file, and where its data was before the first fault."""
+
+    def __init__(self, name, descriptor, image, rng):
+        self.name, self.descriptor, self.image, self.rng = name, descriptor, image, rng
+        self.pages = range(0, len(image), PAGE)
+        self.used_pages = [page for page in self.pages if image[page:page + PAGE] != bytes(PAGE)]
+        self.tail = self._last_record() if name == JOURNAL else range(0)
+
+    def _last_record(self):
+        """The bytes of the journal's newest record. It may be a seal, which only confirms the record before it."""
+        records = []
+        for page in self.used_pages:
+            store_id, number, index_bytes, payload_bytes = RECORD_HEADER.unpack_from(self.image, page)
+            if store_id == self.image[STORE_ID_IN_JOURNAL]:
+                # A seal is empty, and has the number of the record that follows it.
+                records.append((number, RECORD_HEADER.size + index_bytes + payload_bytes, page))
+        _, size, start = max(records, default=(0, 0, 0))
+        return range(start, start + size)
+
+    def _pick_byte(self):
+        if not self.used_pages or self.rng.random() < UNAIMED_SHARE:
+            return self.rng.randrange(len(self.image))
+        page = self.rng.choice(self.used_pages)
+        return page + self.rng.randrange(len(self.image[page:page + PAGE].rstrip(b"\0")) or 1)
+
+    def _pick_page(self):
+        return self._pick_byte() // PAGE * PAGE
+
+    def _read(self, offset, size):
+        return os.pread(self.descriptor, size, offset)
+
+    def damage(self, kind):
+        bit = self.rng.randrange(8) if kind == FLIP else None
+        actions = {FLIP: lambda: self._flip(bit), ZERO: self._zero, SWAP: self._swap, TRUNCATE: self._truncate}
+        spans = actions[kind]()
+        hits_tail = any(span.start < self.tail.stop and self.tail.start < span.stop for span in spans)
+        return Fault(kind, self.name, [span.start for span in spans], bit, hits_tail)
+
+    def _flip(self, bit):
+        offset = self._pick_byte()
+        os.pwrite(self.descriptor, bytes(byte ^ 1 << bit for byte in self._read(offset, 1)), offset)
+        return [range(offset, offset + 1)]
+
+    def _zero(self):
+        page = self._pick_page()
+        os.pwrite(self.descriptor, bytes(len(self._read(page, PAGE))), page)
+        return [range(page, page + PAGE)]
+
+    def _swap(self):
+        first = second = self._pick_page()
+        while second == first:
+            second = self._pick_page()
+        for page, content in [(first, self._read(second, PAGE)), (second, self._read(first, PAGE))]:
+            os.pwrite(self.descriptor, content, page)
+        return [range(page, page + PAGE) for page in (first, second)]
+
+    def _truncate(self):
+        end = self.rng.choice([self._pick_byte, self._pick_page])()
+        os.ftruncate(self.descriptor, end)
+        return [range(end, len(self.image))]

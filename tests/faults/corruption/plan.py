@@ -1,0 +1,65 @@
+"""What each round does. A plan depends only on the seed and the round's number."""
+
+import itertools
+import random
+from dataclasses import dataclass
+
+FLIP, ZERO, SWAP, TRUNCATE = "bit flip", "zeroed page", "swapped pages", "truncation"
+KILLED, STOPPED, RUNNING = "killed", "stopped", "running"
+TABLES, JOURNAL, BALLAST, MEMBER = "store/tables.redb", "store/journal", "store/ballast", "member"
+MINOR_FILES = [BALLAST, "ca.pem", "pid"]
+
+# The files that one round may damage, and the weight of such rounds. Damage to the journal often costs the whole
+# store, which would hide the response to other faults. Losing both `member` and the store needs an operator.
+TARGETS = [([TABLES], 48), ([JOURNAL], 30), ([TABLES, JOURNAL] * 4 + MINOR_FILES, 16), ([MEMBER] * 2 + MINOR_FILES, 6)]
+SINGLE_FAULT_SHARE = 0.4
+TRUNCATION_SHARE = 0.15
+
+
+@dataclass(frozen=True)
+class Plan:
+    seed: int
+    number: int
+    state: str  # of the node while its files are damaged
+    faults: list  # pairs of kind and file
+    has_outage: bool  # another node misses a part of the workload
+    drains_degraded: bool  # another node is down during the drain
+    scrubs_first: bool  # otherwise the drain may be the first to read the damage
+    restarts_first: bool  # a running node loses its caches before the drain
+
+    @property
+    def may_hide_damage(self):
+        """Whether damage can outlast the drain, because it is never read or a cache covers it."""
+        return not self.scrubs_first or (self.state == RUNNING and not self.restarts_first)
+
+    def random(self, purpose):
+        return random.Random(f"{self.seed}/{self.number}/{purpose}")
+
+
+def plan_round(seed, number):
+    rng = random.Random(f"{seed}/{number}")
+    state = rng.choice([KILLED, STOPPED, RUNNING])
+    return Plan(seed, number, state, _plan_faults(rng), has_outage=rng.random() < 0.3,
+                drains_degraded=rng.random() < 0.5, scrubs_first=state == RUNNING or rng.random() < 0.7,
+                restarts_first=state == RUNNING and rng.random() < 0.5)
+
+
+def _plan_faults(rng):
+    [files] = rng.choices(*zip(*TARGETS))
+    count = 1 if rng.random() < SINGLE_FAULT_SHARE else rng.randint(3, 13)
+    # The other files have a single page, or only zeros, so there is nothing to swap.
+    faults = [(rng.choice([FLIP, FLIP, ZERO] + [SWAP] * (file in (TABLES, JOURNAL))), file)
+              for file in rng.choices(files, k=count)]
+    if rng.random() < TRUNCATION_SHARE:
+        faults = [*faults[1:3], (TRUNCATE, faults[0][1])]
+    return faults
+
+
+def plan_campaign(seed, fault_count):
+    """The first rounds of a seed that have at least `fault_count` faults."""
+    for number in itertools.count():
+        if fault_count <= 0:
+            return
+        plan = plan_round(seed, number)
+        fault_count -= len(plan.faults)
+        yield plan

@@ -1,0 +1,39 @@
+"""The campaign's tables."""
+
+from collections import Counter, defaultdict
+
+from .plan import JOURNAL, TABLES
+from .rounds import CLUSTER_RESPONSES, SINGLE_RESPONSES
+
+CLUSTER_LEGEND = """\
+Each fault counts under the largest repair of its round: nothing visible, a local repair from a second copy, messages
+or queues copied from peers, or the whole store replaced. restarted: the process exited and was started again.
+unavailable: a queue could not be drained while another node was down (G19)."""
+SINGLE_LEGEND = """\
+Each fault counts under the outcome of its round: nothing visible, a local repair from a second copy, damage reported
+without or with a loss, an exit with an error that names the damage, or an unreported loss at the journal's tail."""
+
+
+def print_report(results, is_single):
+    columns = ["faults", *(SINGLE_RESPONSES if is_single else [*CLUSTER_RESPONSES, "restarted", "unavailable"]),
+               "violations"]
+    print(f"\nAll {len(results)} rounds\n\n{_table(results, columns)}")
+    alone = [result for result in results if len(result.faults) == 1]
+    print(f"\nThe {len(alone)} rounds with one fault\n\n{_table(alone, columns)}")
+    print(f"\n{SINGLE_LEGEND if is_single else CLUSTER_LEGEND}\n")
+
+
+def _table(results, columns):
+    rows = defaultdict(Counter)
+    for result in results:
+        counts = {"faults": 1, result.response: 1, "restarted": result.restarts > 0,
+                  "unavailable": result.was_unavailable, "violations": result.violation is not None}
+        for fault in result.faults:
+            file = fault.file.removeprefix("store/") if fault.file in (TABLES, JOURNAL) else "other"
+            rows[fault.kind, file, result.plan.state].update(counts)
+    lines = [*sorted(rows.items()), (("total", "", ""), sum(rows.values(), Counter()))]
+    cells = [["fault", "file", "node", *columns]]
+    cells += [[*key, *(str(int(counts[column])) for column in columns)] for key, counts in lines]
+    widths = [max(map(len, column)) for column in zip(*cells)]
+    cells.insert(1, ["-" * width for width in widths])
+    return "\n".join("| " + " | ".join(map(str.ljust, row, widths)) + " |" for row in cells)
