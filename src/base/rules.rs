@@ -29,7 +29,7 @@ macro_rules! rules {
 
 rules! {
     /// Rules that replicas decide by. A schedule over their decisions runs without one of them.
-    ALL: 28 = {
+    ALL: 29 = {
         /// Numbers of messages are drawn under the boot number of the running process.
         DotsNameTheBoot = "R10",
         /// A vote is about a content, not about a name alone.
@@ -89,6 +89,8 @@ rules! {
         LapsesCountAsFailures = "F19",
         /// Of a group, the oldest message that is not done with comes first.
         OldestOfGroupFirst = "F25",
+        /// A node that replaces a damaged store never votes for a new cluster.
+        ReplacementsDoNotBootstrap = "R59",
     }
     /// Rules that coordinators keep. A test starts a process with complete replicas without one of them.
     COORDINATION: 16 = {

@@ -2,6 +2,7 @@
 
 pub mod layout;
 pub(super) mod layout_changes;
+pub(super) mod replacing;
 pub(super) mod resting;
 pub(super) mod stepping_back;
 
@@ -74,6 +75,8 @@ pub struct NodeState {
     pub lacking: Lacking,
     /// What is wrong with its disk and its clock.
     pub ailments: Ailments,
+    /// The member whose damaged store it has set aside.
+    pub replaces: Option<NodeId>,
 }
 
 /// A node's role in the layout.
@@ -237,6 +240,7 @@ impl ClusterControl {
                 .map_or_else(|| own(env!("CARGO_PKG_VERSION")), |member| member.version.clone()),
             streams: counted.get(&node).copied().unwrap_or(0),
             lacking: if is_me { Lacking::default() } else { self.operations.lacking(node) },
+            replaces: heard.and_then(|member| member.replaces).filter(|old| seats.has(*old)),
             ailments: match is_me {
                 true => self.coordinator.ailments(),
                 false => heard.map(|member| member.ailments).unwrap_or_default(),
@@ -269,8 +273,7 @@ pub fn problems_of(ailments: Ailments) -> Vec<String> {
         count => Some(format!("messages are damaged on its disk: {count}; its log names them")),
     };
     let metadata = ailments.had_damaged_metadata.then(|| {
-        "pages of its tables or rows about users, names or the node itself were found damaged on its disk since it started: check the disk"
-            .to_owned()
+        "its tables were found damaged since it started: check its log and its disk".to_owned()
     });
     [room.map(str::to_owned), metadata, damaged, messages, clock].into_iter().flatten().collect()
 }
@@ -302,6 +305,18 @@ fn problem_of(state: &NodeState) -> Option<String> {
             format!("may lack what is new in {streams} of its queues and topics, for {seconds} s")
         }
     };
+    if let Some(old) = state.replaces {
+        return Some(match state.role {
+            NodeRole::Gateway => format!(
+                "{node} has set the damaged store of member {old} aside, and waits to replace it; if that lasts, \
+                 `tertulia cluster replace {old} {} --dry-run` shows why",
+                state.node
+            ),
+            _ => format!(
+                "{node} has set the damaged store of member {old} aside, and copies its data from the others"
+            ),
+        });
+    }
     match (state.liveness, lacks.as_str()) {
         (_, _) if state.role == NodeRole::Gateway => {
             Some(format!("{node} is no member: it keeps no copies"))

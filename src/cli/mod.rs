@@ -12,6 +12,7 @@ mod exit;
 mod process;
 mod recovering;
 mod remote;
+mod restarting;
 mod secrets;
 mod serve;
 mod systemd;

@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tertulia_node::config::Settings;
 use tertulia_node::folder;
+use tertulia_node::member_file::MemberFile;
 use tertulia_node::merging::{self, NamedStore, TakenIn};
 use tertulia_node::recovery::{NotRecovered, Survey, SurvivingCopy};
-use tertulia_node::{Parts, StartError};
+use tertulia_node::{Parts, StartError, replacement_hint};
 use tertulia_store::FileDisk;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -64,7 +65,13 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), Ends> {
         Ok(copy) => Some(copy),
         // Another copy was found since.
         Err(NotRecovered::Alone) if !others.is_empty() => None,
-        Err(why) => return Err(ends(why)),
+        Err(why) => {
+            let replaced = MemberFile::awaiting_replacement(&settings.data_dir);
+            let hint = |it: MemberFile| {
+                Ends::with(FAILURE, anyhow!("{why}. {}", replacement_hint(it.node)))
+            };
+            return Err(replaced.map(hint).unwrap_or_else(|| ends(why)));
+        }
     };
     for (name, file) in &others {
         let whose = merging::whose(&parts()?, &settings, file.clone()).and_then(|node| {
@@ -75,6 +82,7 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), Ends> {
     }
     if let Some(copy) = copy {
         make_own(copy, &parts()?, &settings, flags.yes).await?;
+        MemberFile::remove(&settings.data_dir);
     }
     if others.is_empty() {
         return Ok(());

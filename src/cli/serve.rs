@@ -3,22 +3,24 @@
 use super::env::CLIENT_VARIABLES;
 use super::exit::{CONFIGURATION, Ends, FAILURE, FOLDER};
 use super::process::{print, shutdown_signal};
-use super::systemd;
+use super::{restarting, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use rustix::process::{Resource, Rlimit};
 use std::ffi::OsStr;
 use std::io::ErrorKind;
-use std::os::unix::process::CommandExt as _;
+
 use std::path::PathBuf;
 use std::pin::pin;
-use std::process::Command;
+
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
 use tertulia_base::rng::SystemRng;
 use tertulia_base::seams::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
+use tertulia_node::member_file::MemberFile;
+use tertulia_node::parts::Hook;
 use tertulia_node::telemetry::{self, Lines};
 use tertulia_node::{Node, Parts, StartError, folder, uncertified};
 use tertulia_security::{ClientCa, ClusterSecret, Keys};
@@ -231,7 +233,7 @@ fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, Ends
     }
 }
 
-async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
+async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
     let fails = |error: std::io::Error| Ends::with(FAILURE, error);
     let mut terminate = signal(SignalKind::terminate()).map_err(fails)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(fails)?;
@@ -242,28 +244,20 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
     };
     let left_alone = stdin_closed(until_stdin_closes);
     let mut parts = parts(&settings)?;
-    let keys = Keys::derive(&parts.secret, &settings.cluster.name);
-    let ca =
-        ClientCa::derive(&keys, &settings.cluster.name, &settings.http.certificate_names).pem();
-    let data_dir = settings.data_dir.clone();
-    // Not before the data is known to belong to this secret.
-    parts.before_serving = Some(Box::new(move |lacks_admin| {
-        let write = |name, text: &str, mode| {
-            folder::publish(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
-        };
-        if lacks_admin {
-            write(folder::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
-        }
-        write(folder::CA, &ca, 0o644)
-    }));
+    if let Some(member) = MemberFile::awaiting_replacement(&settings.data_dir) {
+        // A member needs no seeds, so the settings may have none.
+        settings.cluster.seeds.extend(member.peers.iter().map(ToString::to_string));
+        parts.replaces = Some(member.node);
+    }
+    parts.before_serving = Some(publish_files(&parts, &settings));
     let started = start(parts, &settings, &left_alone, (&mut terminate, &mut interrupt)).await?;
     let node = match started {
         Ok(node) => node,
         Err(StartError::GivenUp) => return Ok(()),
-        Err(error @ (StartError::Replaced { .. } | StartError::Unused { .. })) => {
-            return Err(begin_anew(&settings, &error));
+        Err(error) => {
+            let failed = restarting::with_new_store(&settings.data_dir, &error);
+            return Err(failed.unwrap_or_else(|| Ends::with(code_of(&error), error)));
         }
-        Err(error) => return Err(Ends::with(code_of(&error), error)),
     };
     let greets_and_looks = async {
         // The others answer within moments, or it is said that they do not.
@@ -278,8 +272,15 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
         _ = terminate.recv() => settings.shutdown.notice,
         _ = interrupt.recv() => Some(Duration::ZERO),
         () = left_alone.cancelled() => Some(Duration::ZERO),
-        why = node.must_end() => return Err(Ends::with(FAILURE, anyhow!(why))),
+        why = node.must_end() => {
+            if !node.has_damaged_pages() {
+                return Err(Ends::with(FAILURE, anyhow!(why)));
+            }
+            tracing::error!(why, "restarting to repair the tables");
+            return Err(restarting::restart());
+        }
         () = greets_and_looks => None,
+        () = restarting::maintain_member_file(&settings.data_dir, &node) => None,
     };
     let ending = async {
         tokio::select! {
@@ -290,6 +291,23 @@ async fn run(settings: Settings, until_stdin_closes: bool) -> Result<(), Ends> {
         Ok(())
     };
     unless_told_again((&mut terminate, &mut interrupt), ending).await?
+}
+
+/// Writes the files for clients, which must not happen before the data is known to belong to this secret.
+fn publish_files(parts: &Parts, settings: &Settings) -> Hook {
+    let keys = Keys::derive(&parts.secret, &settings.cluster.name);
+    let ca =
+        ClientCa::derive(&keys, &settings.cluster.name, &settings.http.certificate_names).pem();
+    let data_dir = settings.data_dir.clone();
+    Box::new(move |lacks_admin| {
+        let write = |name, text: &str, mode| {
+            folder::publish(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
+        };
+        if lacks_admin {
+            write(folder::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
+        }
+        write(folder::CA, &ca, 0o644)
+    })
 }
 
 /// Starts the node. It may wait for long until its cluster is born: it is told to end even then, and has
@@ -323,21 +341,6 @@ async fn unless_told_again<T>(
             Err(Ends::with(FAILURE, anyhow!("told twice: ended at once")))
         }
     }
-}
-
-/// Sets a store aside whose node has lost its place, as was decided, or never had one, and starts this program
-/// over: as a node that is new to the cluster [R4, F14]. Returns only when that fails.
-fn begin_anew(settings: &Settings, why: &StartError) -> Ends {
-    let aside =
-        match folder::set_aside(&settings.data_dir, tertulia_base::clock::SystemClock.wall_ms()) {
-            Ok(aside) => aside,
-            Err(error) => return Ends::with(FOLDER, error),
-        };
-    tracing::warn!(%why, aside = %aside.display(), "the store is set aside; the node begins anew");
-    let program = std::env::current_exe().unwrap_or_else(|_| "tertulia".into());
-    telemetry::end_log("");
-    let error = Command::new(program).args(std::env::args_os().skip(1)).exec();
-    Ends::with(FAILURE, anyhow!("the node cannot begin anew: {error}; start it again"))
 }
 
 fn code_of(error: &StartError) -> u8 {

@@ -129,6 +129,7 @@ impl Nodes {
             version: String::new(),
             layout: None,
             records: Some(records),
+            replaces: None,
             ailments: Ailments::default(),
             is_alive: true,
         };

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
+
 use tertulia_base::limits;
+
 use tertulia_base::seams::Rng;
 use tertulia_net::rpc::{Doors, Handler};
 use tertulia_protocol::layout::birth::{
@@ -26,6 +28,7 @@ pub(super) const BIRTH_CALL: u16 = 100;
 /// What a node that votes on nothing says at `/readyz`.
 pub(super) const NO_MEMBER: &str = "this node is no member of the cluster: it holds no messages and votes on nothing (its data \
      folder is a new one, or an older copy of its own)";
+
 /// Obstacles named at once.
 const OBSTACLES_NAMED_MAX: usize = 8;
 
@@ -52,7 +55,7 @@ pub(super) async fn attend(
     seeds: &mut Seeds,
     (ready, rng): (&watch::Sender<Readiness>, &dyn Rng),
 ) -> Result<(Layout, bool), StartError> {
-    let birth = Birth::new(shows.borrow().clone());
+    let birth = Birth::new(shows.borrow().clone()).replacing(born.replaces);
     let rounds = Rounds { birth, shows, store: &born.store, ready };
     beside(doors, reach, rounds.run(seeds, rng)).await
 }

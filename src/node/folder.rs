@@ -163,18 +163,17 @@ fn has_data(folder: &Path) -> bool {
     FileDisk::FILES.into_iter().any(has_bytes)
 }
 
-/// Gives the store another name, with this time in it, so that the next start makes a new one.
-/// Answers that name.
+/// Renames the store, so that the next start creates a new one.
 ///
 /// # Errors
 /// [`FolderError`].
-pub fn set_aside(folder: &Path, now_ms: u64) -> Result<PathBuf, FolderError> {
-    let (store, aside) = (folder.join(STORE), folder.join(format!("{STORE}.older-{now_ms}")));
-    let moved = fs::rename(&store, &aside).and_then(|()| File::open(folder)?.sync_all());
+pub fn set_aside(folder: &Path, aside: &Path) -> Result<(), FolderError> {
+    let store = folder.join(STORE);
+    let moved = fs::rename(&store, aside).and_then(|()| File::open(folder)?.sync_all());
     moved.map_err(io(&store))?;
     // The next store needs the room more.
     let _ = fs::remove_file(aside.join(FileDisk::BALLAST));
-    Ok(aside)
+    Ok(())
 }
 
 /// The cluster secret: from `configured` text (`TERTULIA_SECRET`), else from `file`, else from

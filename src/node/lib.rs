@@ -15,6 +15,7 @@ mod entrance;
 pub mod folder;
 pub mod identity;
 mod links;
+pub mod member_file;
 pub mod merging;
 mod opening;
 pub mod parts;
@@ -29,6 +30,7 @@ mod wiring;
 
 pub use certificate::CertificateError;
 pub use parts::Parts;
-pub use running::Node;
+pub use running::{MemberState, Node};
 pub use start_error::StartError;
+pub use tertulia_protocol::layout::birth::replacement_hint;
 pub use wiring::uncertified;

@@ -50,7 +50,7 @@ pub(super) struct PeerLinks {
     pub(super) reach: Reach,
     pub(super) tls: Option<PeerTls>,
     /// Where nodes are reached, as far as that is known.
-    addresses: watch::Receiver<Addresses>,
+    pub(super) addresses: watch::Receiver<Addresses>,
     /// Handlers for calls of nodes that are in no cluster yet.
     strangers: Handlers,
 }
@@ -166,6 +166,7 @@ impl PeerLinks {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             layout: Some(self.first.id()),
             records: None,
+            replaces: born.replaces,
             ailments: Ailments::default(),
             is_alive: true,
         };

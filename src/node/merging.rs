@@ -25,6 +25,7 @@ use tertulia_base::limits;
 use tertulia_base::seams::{Clock, Disk, Spawn};
 use tertulia_broker::RegistrationPolicy;
 use tertulia_metadata::{Catalog, Draft, Layouts, Registers, recovering};
+use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::layout::members::Layout;
 use tertulia_protocol::op::{Reply, Request};
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
@@ -81,7 +82,7 @@ struct Other {
 struct RepairSource {
     replica: Arc<Replica>,
     /// The store has lost a write: a message that is missing there need not be settled [R13].
-    is_suspect: bool,
+    has_lost: bool,
 }
 
 impl Peer for RepairSource {
@@ -95,13 +96,13 @@ impl Peer for RepairSource {
         body: Bytes,
         _: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let Self { replica, is_suspect } = self.clone();
+        let Self { replica, has_lost } = self.clone();
         Box::pin(async move {
             let request = postcard::from_bytes(&body).ok().filter(|_| kind == REPAIR_CALL);
             let mut answer = replica.answer_repair(request.ok_or(CallError::NotAsked)?).await;
             match &mut answer {
-                RepairAnswer::Summary(summary) => summary.is_suspect |= is_suspect,
-                RepairAnswer::Keyed(_, facts) if is_suspect => {
+                RepairAnswer::Summary(summary) if has_lost => summary.context = DotSet::new(),
+                RepairAnswer::Keyed(_, facts) if has_lost => {
                     facts.retain(|fact| !fact.open.is_empty());
                 }
                 _ => {}
@@ -117,12 +118,6 @@ struct StoreOpener<'a> {
     settings: &'a Settings,
     clock: Arc<dyn Clock>,
     spawn: Arc<dyn Spawn>,
-}
-
-/// What is wrong with another member's store. What to do differs here from what a node's own would need.
-fn plain(error: &StartError) -> String {
-    let text = error.to_string();
-    text.split(';').next().unwrap_or(&text).to_owned()
 }
 
 fn identity(
@@ -149,7 +144,7 @@ pub fn whose(parts: &Parts, settings: &Settings, file: Arc<dyn Disk>) -> Result<
     let keys = Keys::derive(&parts.secret, &settings.cluster.name);
     let open = Store::open(file, &settings.store).map_err(StartError::from);
     let read = open.and_then(|open| identity(&open, &keys, settings));
-    read.map(|(identity, _)| identity.node).map_err(|error| plain(&error))
+    read.map(|(identity, _)| identity.node).map_err(|error| error.cause())
 }
 
 impl StoreOpener<'_> {
@@ -160,7 +155,7 @@ impl StoreOpener<'_> {
         let (identity, stamp) = identity(&open, keys, settings)?;
         let records = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
         let records = records.map_err(|error| StartError::Records(error.to_string()))?;
-        let (node, is_suspect) = (identity.node, open.has_lost()?);
+        let (node, has_lost) = (identity.node, open.has_lost()?);
         let options = StoreOptions {
             reserve_bytes: 0,
             stamp: Arc::new(move |commit| Stamp { commit, ..stamp }.put()),
@@ -181,7 +176,7 @@ impl StoreOpener<'_> {
             streams_max: limits::STREAMS_LOADED_MAX,
             damaged: Damaged::open(&store)?,
         });
-        Ok(Other { node, store, records, source: RepairSource { replica, is_suspect } })
+        Ok(Other { node, store, records, source: RepairSource { replica, has_lost } })
     }
 }
 
@@ -225,7 +220,7 @@ pub async fn take_in(
                 other.store.close().await;
             }
             Ok(_) => taken.left_out.push(format!("{name}: {ANOTHER}")),
-            Err(error) => taken.left_out.push(format!("{name}: {}", plain(&error))),
+            Err(error) => taken.left_out.push(format!("{name}: {}", error.cause())),
         }
     }
     // Last, because one store may have brought a name that an earlier one knows to be deleted.
@@ -362,7 +357,7 @@ async fn take_messages(rooms: &Replication, other: &Other, taken: &mut TakenIn) 
         let Some((key, _)) = replica.catalog().stream_by_generation(stream) else { continue };
         let before = count(stream).await;
         // A stream that is damaged here is copied from the other store.
-        if let Err(why) = repairer.leave_to(stream, other.node).await {
+        if let Err(why) = repairer.salvage_for(&compared, other.node).await {
             taken.left_out.push(format!("{}: {why}", shown(&key)));
             continue;
         }

@@ -15,10 +15,10 @@ use tertulia_metadata::Catalog;
 use tertulia_protocol::layout::birth::BirthState;
 use tertulia_protocol::layout::members::Layout;
 use tertulia_protocol::record::{RecordKey, Value};
-use tertulia_replication::replica::scan::{OF_STREAMS, distrust_sizes};
-use tertulia_replication::replica::settings;
+use tertulia_replication::replica::scan::holds_streams;
+
 use tertulia_security::Keys;
-use tertulia_store::{LostRange, OpenStore, RowOp, Store, Table, complete};
+use tertulia_store::{LostRange, OpenStore, RowOp, Store, complete};
 use tokio::time::{Instant, timeout};
 
 /// How often the log says what a start that takes long is doing.
@@ -82,11 +82,12 @@ pub(super) fn standing_now(
     standing: BirthState,
     node: NodeId,
     settings: &Settings,
+    is_replacement: bool,
 ) -> Result<BirthState, StartError> {
     let has_others = !settings.other_seeds().is_empty();
     match standing {
         BirthState::Voted(_) if !has_others => Err(StartError::OfACluster),
-        BirthState::Waiting => {
+        BirthState::Waiting if !is_replacement => {
             settings.fit_for_birth()?;
             Ok(if has_others { standing } else { BirthState::alone(node) })
         }
@@ -117,7 +118,7 @@ pub(super) fn restore(
         tracing::error!(?kind, name, "a record is damaged on this disk");
     }
     let (has_lost, ranges) = (open.has_lost()?, open.lost_ranges()?);
-    let (members, is_changing) = members_of(catalog, standing);
+    let members = members_of(catalog, standing);
     if members == BTreeSet::from([node]) {
         if catalog.is_partial() || has_lost {
             let restored =
@@ -127,59 +128,42 @@ pub(super) fn restore(
         let votes = catalog
             .restore_votes(|table, from, to, most| open.scan(table, from, to, most), has_lost);
         rows.extend(votes?);
-        if has_lost {
-            tracing::error!("damage on this disk has cost data, and no other node has a copy");
-            affected_streams(catalog, &ranges.unwrap_or_default(), |_| true, rows);
-            rows.push(complete());
+        if !has_lost {
+            return Ok(Damage::default());
         }
-        return Ok(Damage::default());
+        tracing::error!("damage on this disk has cost data, and no other node has a copy");
+        rows.push(complete());
+        let streams = affected_streams(catalog, ranges.as_deref());
+        return Ok(Damage { has_lost: false, streams });
     }
     // Only a complete catalog names all streams that may have had rows in a range.
-    let is_of_streams = |range: &LostRange| OF_STREAMS.iter().any(|table| range.is_in(*table));
-    let ranges = ranges.filter(|it| !catalog.is_partial() && it.iter().all(is_of_streams));
+
+    let ranges = ranges.filter(|it| !catalog.is_partial() && it.iter().all(holds_streams));
     catalog.is_told_by_others();
     // No other node counts on anything that a node outside the cluster has.
     if !has_lost || (ranges.is_none() && members.contains(&node)) {
         return Ok(Damage { has_lost, streams: Vec::new() });
     }
     rows.push(complete());
-    let is_only_copy = |replicas| replicas == 1 && !is_changing;
-    let streams = affected_streams(catalog, &ranges.unwrap_or_default(), is_only_copy, rows);
+    let streams = affected_streams(catalog, ranges.as_deref());
     Ok(Damage { has_lost: false, streams })
 }
 
-/// The nodes that the layout involves, and whether a change of it is under way.
-fn members_of(catalog: &Catalog, standing: &BirthState) -> (BTreeSet<NodeId>, bool) {
+/// The nodes that the layout involves.
+fn members_of(catalog: &Catalog, standing: &BirthState) -> BTreeSet<NodeId> {
     match (catalog.get(&RecordKey::layout()).as_deref().map(|it| &it.value), standing) {
-        (Some(Value::Layout(seats)), _) => (seats.involved(), seats.change.is_some()),
-        (_, BirthState::InForce { layout, .. }) => {
-            (layout.members.iter().copied().collect(), false)
-        }
-        _ => (BTreeSet::new(), false),
+        (Some(Value::Layout(seats)), _) => seats.involved(),
+        (_, BirthState::InForce { layout, .. }) => layout.members.iter().copied().collect(),
+        _ => BTreeSet::new(),
     }
 }
 
-/// The streams that may have had rows in lost ranges, and have to be copied from other replicas. A stream for whose
-/// number of replicas `is_only_copy` holds is served as it is instead; `rows` gets what that takes.
-fn affected_streams(
-    catalog: &Catalog,
-    ranges: &[LostRange],
-    is_only_copy: impl Fn(usize) -> bool,
-    rows: &mut Vec<RowOp>,
-) -> Vec<Generation> {
-    let mut to_copy = Vec::new();
-    for (stream, replicas) in catalog.copies_wanted() {
-        let lost: Vec<_> = ranges.iter().filter(|range| range.overlaps(&stream.0)).collect();
-        if lost.is_empty() {
-            continue;
-        }
-        let name = settings::name(catalog, stream);
-        tracing::error!(name, %stream, "a queue or topic may have lost rows with a damaged page");
-        if !is_only_copy(replicas) {
-            to_copy.push(stream);
-        } else if lost.iter().any(|it| it.is_in(Table::Messages) || it.is_in(Table::Sizes)) {
-            rows.push(distrust_sizes(stream));
-        }
-    }
-    to_copy
+/// The streams that may have had rows in the lost ranges; all of them if these are not known.
+fn affected_streams(catalog: &Catalog, ranges: Option<&[LostRange]>) -> Vec<Generation> {
+    let mut streams = catalog.streams();
+    streams.retain(|stream| {
+        let is_hit = |range: &LostRange| holds_streams(range) && range.overlaps(&stream.0);
+        ranges.is_none_or(|ranges| ranges.iter().any(is_hit))
+    });
+    streams
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use tertulia_api::Readiness;
 use tertulia_base::clock::SystemClock;
 use tertulia_base::container;
+use tertulia_base::ids::NodeId;
 use tertulia_base::memory::MemoryPlan;
 use tertulia_base::rng::SystemRng;
 use tertulia_base::seams::{Clock, Disk, Net, Rng, Spawn, SystemNet, SystemSpawn};
@@ -38,6 +39,9 @@ pub struct Parts {
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Whether nodes speak TLS with each other. Only a simulation turns it off.
     pub peer_tls: bool,
+    /// The member whose damaged store this node's store has replaced. The node joins that cluster in its place, and
+    /// never bootstraps one.
+    pub replaces: Option<NodeId>,
     /// Called once the store is known to be this node's, before the API answers; with whether the node
     /// knows of no administrator.
     pub before_serving: Option<Hook>,
@@ -68,6 +72,7 @@ impl Parts {
             memory: MemoryPlan::within(container::memory_limit()),
             metrics,
             peer_tls: true,
+            replaces: None,
             before_serving: None,
             readiness: watch::Sender::default(),
         }

@@ -3,8 +3,10 @@
 use super::entrance::Entrance;
 use super::identity::{self, NodeIdentity, Stamp};
 use super::links::PeerLinks;
+use super::member_file::MemberFile;
 use super::opening::{check_keys, open_store, restore, standing_now};
 use super::parts::Parts;
+use super::seeds::Addresses;
 use super::start_error::StartError;
 use super::{starts, wiring};
 use crate::config::Settings;
@@ -57,6 +59,10 @@ pub struct Node {
     pub(super) replication: Replication,
     /// Where other nodes connect, if that port was free.
     pub(super) peers_at: Option<SocketAddr>,
+    /// See [`Parts::replaces`].
+    pub(super) replaces: Option<NodeId>,
+    /// Where other nodes were last seen.
+    pub(super) addresses: watch::Receiver<Addresses>,
     /// The members that seem alive.
     pub(super) gossip: Membership,
     /// Cancelled when another process has started as this node.
@@ -72,11 +78,24 @@ pub struct Node {
     pub(super) server: TaskTracker,
 }
 
+/// Whether a node could rejoin its cluster with a new store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberState {
+    /// It is one of several members.
+    Clustered(MemberFile),
+    /// It is the only member, or has left.
+    Standalone,
+    /// It is no member yet, or has not found the others.
+    Pending,
+}
+
 /// What is known of the node once its store is open.
 pub(super) struct Born {
     pub identity: NodeIdentity,
     /// Its folder was made just now.
     pub is_fresh: bool,
+    /// See [`Parts::replaces`].
+    pub replaces: Option<NodeId>,
     /// Something is missing that was durable once, and that others may count on.
     pub has_lost: bool,
     /// This start.
@@ -118,7 +137,7 @@ impl Born {
             None => BirthState::Waiting,
         };
         check_keys(&identity, settings, keys, &standing, &catalog)?;
-        let standing = standing_now(standing, identity.node, settings)?;
+        let standing = standing_now(standing, identity.node, settings, parts.replaces.is_some())?;
         let mut rows = vec![identity.put(), identity::put_standing(&standing)];
         let damage = restore(identity.node, &open, &catalog, &standing, &mut rows)?;
         let last = match open.get(Table::Node, Stamp::KEY)? {
@@ -148,6 +167,7 @@ impl Born {
         let born = Self {
             identity,
             is_fresh,
+            replaces: parts.replaces,
             has_lost: damage.has_lost,
             start,
             starts,
@@ -335,11 +355,36 @@ impl Node {
         tokio::select! {
             // Nothing that was written since the last fsync may be believed: end at once [R7].
             _ = failed.wait_for(|failed| *failed) => "the store has failed; see the log",
+            () = self.replication.coordinator.replica().damaged().restart_requested() => {
+                "the tables have damage that only a start repairs"
+            }
             // The other members take this node for dead.
             () = gossip_died.cancelled() => "gossip has ended; see the log",
             () = self.displaced.cancelled() => {
                 "another process has started with a copy of this node's data folder, or this is an older one"
             }
+        }
+    }
+
+    /// Whether the tables have damaged pages, which the next start repairs.
+    #[must_use]
+    pub fn has_damaged_pages(&self) -> bool {
+        self.store.pending_damage().is_some()
+    }
+
+    /// What the file `member` has to say.
+    #[must_use]
+    pub fn member_state(&self) -> MemberState {
+        let layout = self.replication.coordinator.layouts().now();
+        let (seats, addresses) = (&layout.seats, self.addresses.borrow());
+        if seats.past.contains(&self.id) || (seats.has(self.id) && seats.len() == 1) {
+            return MemberState::Standalone;
+        }
+        let peers = layout.others.iter().filter_map(|node| Some(addresses.get(node)?.at));
+        let member = MemberFile { node: self.id, peers: peers.collect() };
+        match seats.has(self.id) && !member.peers.is_empty() {
+            true => MemberState::Clustered(member),
+            false => MemberState::Pending,
         }
     }
 

@@ -201,6 +201,7 @@ mod tests {
             version: String::new(),
             layout: None,
             records: None,
+            replaces: None,
             ailments: Ailments::default(),
             is_alive: false,
         };

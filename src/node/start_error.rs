@@ -23,6 +23,11 @@ pub enum StartError {
     /// The store cannot be read or written.
     #[error("the data folder's store cannot be used: {0}")]
     Unusable(String),
+    /// A row that a start needs is damaged.
+    #[error(
+        "the store is damaged ({0}); restore a copy, or move it away and start with an empty one"
+    )]
+    Unreadable(ReadError),
     /// The data is sealed under another secret or cluster name.
     #[error(
         "the data was made with another {what}; start it with that one, or choose another data_dir"
@@ -85,7 +90,7 @@ pub enum StartError {
     /// Others remember more of the node than its folder does, or a part of that is damaged.
     #[error(
         "the data is an older copy of what node {node} had, or a write in its journal or a page of its metadata is damaged: something that it \
-         has answered for is gone. So it does not start, and keeps the data. If most of the members are there, \
+         has answered for is gone; so it does not start, and keeps the data. If most of the members are there, \
          move the folder `store` away, start the node again, and put it in its own old place with `tertulia cluster \
          replace OLD NEW` (`tertulia cluster status` shows both ids); if not, `tertulia cluster recover` makes the best copy a cluster of its own"
     )]
@@ -115,6 +120,31 @@ pub enum StartError {
 
 impl From<ReadError> for StartError {
     fn from(error: ReadError) -> Self {
-        Self::Unusable(error.to_string())
+        match error {
+            ReadError::Closed => Self::Unusable(error.to_string()),
+            _ => Self::Unreadable(error),
+        }
+    }
+}
+
+impl StartError {
+    /// Whether the store has lost something that only other members can supply.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Store(OpenError::Damaged(_) | OpenError::Incomplete(_) | OpenError::NotAStore(_))
+                | Self::Unreadable(_)
+                | Self::Identity(_)
+                | Self::Records(_)
+                | Self::OlderCopy { .. }
+        )
+    }
+
+    /// What is wrong, without the advice on what to do about it.
+    #[must_use]
+    pub fn cause(&self) -> String {
+        let text = self.to_string();
+        text.split(';').next().unwrap_or(&text).to_owned()
     }
 }

@@ -4,6 +4,7 @@ use super::birth::NO_MEMBER;
 use super::entrance::Entrance;
 use super::links::PeerLinks;
 use super::parts::Parts;
+use super::replacement_hint;
 use super::running::{Born, Node};
 use super::start_error::{LOST, StartError};
 use super::starts::Telling;
@@ -98,6 +99,7 @@ pub(super) fn assemble(
         damaged,
     });
     let peers_at = links.reach.listener().map(Listener::local_addr);
+    let addresses = links.addresses.clone();
     let gossip = links.reach.membership().clone();
     let cluster = cluster(settings, &links, &entrance);
     let displaced = CancellationToken::new();
@@ -122,6 +124,7 @@ pub(super) fn assemble(
     let work = |task| spawn_worker(parts, &tasks, &workers, task);
     work(Box::pin(lapses.run()));
     employ(work, &broker, &registers, &entrance.roster);
+    work(scrub(&replication, settings, &entrance.roster));
     work(Box::pin(Node::keep_time(store.clone(), identity.clone(), workers.clone())));
     Ok(Node {
         id: identity.node,
@@ -132,6 +135,8 @@ pub(super) fn assemble(
         registers,
         replication,
         peers_at,
+        addresses,
+        replaces: parts.replaces,
         gossip,
         displaced,
         ready: entrance.ready,
@@ -143,6 +148,12 @@ pub(super) fn assemble(
     })
 }
 
+fn scrub(replication: &Replication, settings: &Settings, roster: &Roster) -> Task {
+    let (repairer, settings, worker) =
+        (replication.repairer.clone(), settings.scrub, roster.enter("scrubber"));
+    Box::pin(async move { repairer.run_scrubber(settings, worker).await })
+}
+
 /// Starts the broker's workers.
 fn employ(work: impl Fn(Task), broker: &Arc<Broker>, registers: &Arc<Registers>, roster: &Roster) {
     work(Box::pin(broker.objects.clone().run_deletions(roster.enter("deletions"))));
@@ -151,6 +162,9 @@ fn employ(work: impl Fn(Task), broker: &Arc<Broker>, registers: &Arc<Registers>,
     ));
     work(Box::pin(
         broker.cluster.clone().run_stepping_back(roster.enter("changes that hold things up")),
+    ));
+    work(Box::pin(
+        broker.cluster.clone().run_replacements(roster.enter("replacement of damaged stores")),
     ));
     work(Box::pin(broker.cluster.clone().run_resting(roster.enter("members that are away"))));
     work(Box::pin(
@@ -250,15 +264,30 @@ pub(super) fn spawn_worker(
 
 /// Whether a node takes requests.
 pub(super) fn standing(node: &Node) -> Readiness {
-    standing_of(&node.registers, node.replication.coordinator.layouts(), &node.broker)
+    standing_of(
+        &node.registers,
+        node.replication.coordinator.layouts(),
+        &node.broker,
+        node.replaces,
+    )
 }
 
-fn standing_of(registers: &Registers, layouts: &Layouts, broker: &Broker) -> Readiness {
+fn standing_of(
+    registers: &Registers,
+    layouts: &Layouts,
+    broker: &Broker,
+    replaces: Option<NodeId>,
+) -> Readiness {
     if layouts.is_called() {
         return Readiness::NotReady("the node copies what it has to know as a member".into());
     }
     match (layouts.has_seat(), registers.knows_layout()) {
-        (false, _) => Readiness::NotAMember(NO_MEMBER.to_owned()),
+        (false, _) => Readiness::NotAMember(
+            match replaces.filter(|old| !layouts.now().seats.past.contains(old)) {
+                Some(old) => format!("this node is no member yet. {}", replacement_hint(old)),
+                None => NO_MEMBER.to_owned(),
+            },
+        ),
         (true, true) => Readiness::Ready,
         (true, false) if registers.is_catching_up() => {
             Readiness::NotReady("the node takes in what it missed".into())
@@ -279,7 +308,7 @@ pub(super) fn watch_standing(node: &Node, parts: &Parts) {
     let (registers, ready) = (node.registers.clone(), node.ready.clone());
     let layouts = node.replication.coordinator.layouts().clone();
     let (stopping, broker) = (node.stopping.clone(), node.broker.clone());
-    let coordinator = node.replication.coordinator.clone();
+    let (coordinator, replaces) = (node.replication.coordinator.clone(), node.replaces);
     let watch = async move {
         let mut known = Vec::new();
         while !stopping.is_cancelled() {
@@ -294,7 +323,7 @@ pub(super) fn watch_standing(node: &Node, parts: &Parts) {
                 // Receivers that wait here may have to wait at another node now, or can wait here again.
                 coordinator.replica().loaded().iter().for_each(|cell| cell.ring_all());
             }
-            let standing = standing_of(&registers, &layouts, &broker);
+            let standing = standing_of(&registers, &layouts, &broker, replaces);
             ready.send_if_modified(|now| {
                 let is_news = *now != standing && *now != Readiness::Stopping;
                 if is_news {
@@ -316,6 +345,9 @@ fn show(ailments: Ailments) {
     metrics::gauge!("tertulia_metadata_damaged").set(u8::from(ailments.had_damaged_metadata));
     metrics::gauge!("tertulia_streams_damaged").set(ailments.damaged_streams as f64);
     metrics::gauge!("tertulia_streams_to_copy").set(ailments.streams_to_copy as f64);
+    metrics::gauge!("tertulia_scrub_remaining_streams").set(ailments.scrub_remaining as f64);
+    metrics::gauge!("tertulia_scrub_last_pass_timestamp_seconds")
+        .set((ailments.last_scrub_ms / 1_000) as f64);
     metrics::gauge!("tertulia_clock_ahead_seconds").set(ailments.seconds_ahead as f64);
 }
 

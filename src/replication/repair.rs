@@ -6,13 +6,15 @@
 //! delays no client's request.
 
 pub(super) mod compare_all;
-pub(super) mod damage;
+
 mod damaged_pages;
 pub(super) mod drop_moved;
 pub(super) mod handoff;
+mod holes;
 pub(super) mod key_conflicts;
 pub(super) mod pull;
-pub(super) mod recopy;
+mod refill;
+mod salvage;
 pub mod schedule;
 pub(super) mod scrub;
 mod scrubber;
@@ -27,6 +29,7 @@ use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
 pub use pull::PeerCopy;
 use pull::put_off;
+pub use scrubber::ScrubSettings;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
@@ -37,7 +40,7 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::{Change, ReplicaRefusal};
 use tertulia_protocol::stream::{Place, Repaired, Stream};
 use tertulia_store::WriteClass;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairAnswer, RepairRequest};
 
 /// How long a peer has for one answer.
@@ -73,11 +76,6 @@ impl From<CallError> for RepairError {
     }
 }
 
-/// The answer, or a refusal when this replica cannot tell.
-fn told<T>(told: Option<T>, answer: fn(T) -> RepairAnswer) -> RepairAnswer {
-    told.map_or(RepairAnswer::Refused, answer)
-}
-
 impl Replica {
     /// Answers another replica's question about a stream. All that the answer says is durable here.
     pub async fn answer_repair(&self, request: RepairRequest) -> RepairAnswer {
@@ -96,8 +94,7 @@ impl Replica {
                 self.tell(stream, told).await
             }
             RepairRequest::HaveLeft(stream, reader, dots) => {
-                self.tell(stream, |s, _| told(s.have_left(reader, &dots), RepairAnswer::Settled))
-                    .await
+                self.tell(stream, |s, _| RepairAnswer::Settled(s.have_left(reader, &dots))).await
             }
             RepairRequest::Set(stream) => {
                 self.tell(stream, |s, _| RepairAnswer::Set((**s.set()).clone())).await
@@ -133,15 +130,19 @@ impl Replica {
                 .await
             }
             RepairRequest::Journey(stream, reader) => {
-                self.tell(stream, |s, _| told(s.journey(reader), RepairAnswer::Journey)).await
+                let journey = |s: &mut Stream, _| {
+                    s.journey(reader).map_or(RepairAnswer::Refused, RepairAnswer::Journey)
+                };
+                self.tell(stream, journey).await
             }
             RepairRequest::Gaps(stream, below) => {
-                self.tell(stream, |s, _| told(s.gaps(&below, GAPS_MAX), RepairAnswer::Gaps)).await
+                self.tell(stream, |s, _| RepairAnswer::Gaps(s.gaps(&below, GAPS_MAX))).await
             }
             RepairRequest::Lives(stream, route) => {
-                self.tell(stream, |s, _| told(s.lives(route), RepairAnswer::Lives)).await
+                self.tell(stream, |s, _| RepairAnswer::Lives(s.lives(route))).await
             }
             RepairRequest::Slots(asker, digests) => self.slots_apart(asker, &digests),
+            RepairRequest::ReadBack(stream, after) => self.read_back_part(stream, after).await,
             RepairRequest::Idle(streams) => self.tell_idle(streams).await,
             RepairRequest::Pull(stream, dots, after) => self.give(stream, dots, after).await,
             RepairRequest::PullKeyed(stream, ids) => self.give_keyed(stream, &ids).await,
@@ -312,13 +313,15 @@ pub struct Repairer {
     replica: Arc<Replica>,
     /// Held during a round that checks which keyed messages a majority holds.
     majority_checks: Semaphore,
+    /// Held while a stream's rows are salvaged or removed: a mix of both could leave a context without its messages.
+    rewriting: Mutex<()>,
 }
 
 impl Repairer {
     pub(super) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
         let (coordinator, replica) = (coordinator.clone(), coordinator.replica().clone());
         let majority_checks = Semaphore::new(MAJORITY_CHECKS_MAX);
-        Arc::new(Self { coordinator, replica, majority_checks })
+        Arc::new(Self { coordinator, replica, majority_checks, rewriting: Mutex::default() })
     }
 
     pub(super) async fn ask_repair(

@@ -94,7 +94,7 @@ impl Replica {
         let slots = Mutex::default();
         for stream in parts.damaged.streams() {
             let name = settings::name(&parts.catalog, stream);
-            tracing::warn!(name, %stream, "a queue or topic was damaged on this disk, and is copied anew");
+            tracing::warn!(name, %stream, "a queue or topic was damaged on this disk, and is being repaired");
         }
         Arc::new(Self { parts, loaded, budget, left_over, used, unrepaired, slots })
     }
@@ -288,7 +288,7 @@ impl Replica {
         changes: Vec<Change>,
     ) -> Ticket {
         if self.damaged().is_unreadable(generation) {
-            // Its rows are about to be removed. A late write could leave a context without its messages, which
+            // Its rows are about to be rewritten. A late write could leave a context without its messages, which
             // would then count as settled [R8].
             return Ticket::failed();
         }

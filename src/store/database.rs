@@ -9,20 +9,17 @@ use super::memtable::{Changes, Memtable, TableChanges};
 use super::mirror::RowCopy;
 use super::paged_file::{DamagedPage, PagedFile};
 use super::rebuild;
-use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch, is_below, is_from};
+use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch};
 use super::{OpenError, ReadError, ScannedRow, Table};
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
 };
-use std::collections::BTreeSet;
+
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tertulia_base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
-
-/// More than the rows that one scan asks for.
-const DAMAGED_KEYS_MAX: usize = 4_096;
 
 /// The rows of a scan, and the key behind which it has not looked.
 type CutScan<T> = (Vec<FoundRow<T>>, Option<Vec<u8>>);
@@ -33,8 +30,6 @@ pub(super) struct Rows {
     database: RwLock<Option<Database>>,
     /// Taken after `database`, and never held while the disk is asked.
     memtable: RwLock<Memtable>,
-    /// Keys of damaged rows that scans have reported, less than twice [`DAMAGED_KEYS_MAX`].
-    damaged: RwLock<BTreeSet<(Table, Vec<u8>)>>,
     pub(super) file: PagedFile,
     pub(super) journal: Journal,
     /// A damaged row of metadata was read since the store was opened.
@@ -61,8 +56,8 @@ impl Rows {
         had_damaged_metadata: bool,
     ) -> Self {
         let (database, memtable) = (RwLock::new(Some(database)), RwLock::default());
-        let (damaged, had_damaged_metadata) = (RwLock::default(), had_damaged_metadata.into());
-        Self { database, memtable, damaged, file, journal, had_damaged_metadata }
+        let had_damaged_metadata = had_damaged_metadata.into();
+        Self { database, memtable, file, journal, had_damaged_metadata }
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
@@ -83,8 +78,7 @@ impl Rows {
             }
             None => {
                 let (rows, journal) = (&snapshot(transaction, side, table)?, &self.journal);
-                let is_replaced = &|near: &[u8]| near != key && self.is_replaced(table, near);
-                let row = TableSearch { table, rows, journal, is_replaced }.get(key)?;
+                let row = TableSearch { table, rows, journal }.get(key)?;
                 Ok(row.map(|row| side.row(row)))
             }
         })
@@ -128,12 +122,6 @@ impl Rows {
         }
         if sound < found.len() {
             self.note_damage(table);
-            let mut damaged = exclusive(&self.damaged);
-            if damaged.len() >= DAMAGED_KEYS_MAX {
-                damaged.clear();
-            }
-            let keys = found.iter().filter(|(_, row)| row.is_err()).take(DAMAGED_KEYS_MAX);
-            damaged.extend(keys.map(|(key, _)| (table, key.clone())));
         }
         Ok(found)
     }
@@ -152,29 +140,11 @@ impl Rows {
             let is_cut = recent.values().flatten().count() == limit;
             let last = recent.keys().next_back().filter(|_| is_cut).cloned();
             let to = last.as_deref().map_or(to, Bound::Included);
-            let is_replaced = &|key: &[u8]| match is_from(from, key) && is_below(to, key) {
-                true => recent.contains_key(key),
-                false => self.is_replaced(table, key),
-            };
             let (rows, journal) = (&snapshot(transaction, side, table)?, &self.journal);
-            let scanned =
-                TableSearch { table, rows, journal, is_replaced }.scan((from, to), limit)?;
+            let scanned = TableSearch { table, rows, journal }.scan((from, to), limit, &recent)?;
             let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(as_put))).collect();
             Ok((search::merge(journal, table, (scanned, recent), limit)?, last))
         })
-    }
-
-    fn is_replaced(&self, table: Table, key: &[u8]) -> bool {
-        shared(&self.memtable).get(table, key).is_some()
-    }
-
-    /// Whether changes remove a row that a scan has found damaged. If its key is the damaged part, the tables may not
-    /// find it before its neighbours are gone. The memtable must not hide it then: the next scan has to report it again.
-    pub(super) fn removes_damaged(&self, changes: &Changes) -> bool {
-        let is_removed = |(table, key): &(Table, Vec<u8>)| {
-            changes.get(table).and_then(|rows| rows.get(key)).is_some_and(Option::is_none)
-        };
-        exclusive(&self.damaged).extract_if(.., is_removed).count() > 0
     }
 
     /// Those of some messages whose rows in the tables point to these extents. A damaged row points nowhere.

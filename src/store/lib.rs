@@ -190,14 +190,14 @@ pub struct StoreOptions {
 pub struct Corrupt {
     /// Its table.
     pub table: Table,
-    /// The key asked for, or the one found (which may be what is wrong).
+    /// Its key.
     pub key: Vec<u8>,
 }
 
 /// Why nothing could be read.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// The row, or one next to where it would be, is corrupt.
+    /// The row is corrupt.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
     /// A page of the table is damaged or unreadable.
@@ -423,16 +423,13 @@ impl Store {
     /// The row under a key as of the last commit. Blocks on the disk when it is not cached.
     ///
     /// # Errors
-    /// [`ReadError`]. `Ok(None)` is said only when the rows around the key's place are sound.
+    /// [`ReadError`]. `Ok(None)` means that every page on the way to the key is verified.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
         self.shared.rows.get(table, key)
     }
 
     /// The first `limit` sound rows between two bounds, in key order, as of the last commit, and
-    /// the corrupt ones found on the way. To go on, start behind the last sound key.
-    ///
-    /// A corrupt row may have a wrong key: corrupt ones next to the range are given too, with the key
-    /// found, as they may belong to it.
+    /// the corrupt ones found on the way. To go on, start behind the last key.
     ///
     /// # Errors
     /// [`ReadError`], when more than rows is damaged.

@@ -1,5 +1,4 @@
-//! Searches in a table whose keys may be damaged. A row's absence is believed only between two sound
-//! neighbours in order, and a scan reports each damaged row that may belong to its range.
+//! Reads of one table. Keys are verified with their page, so a damaged row has the right key and only lacks its value.
 
 use super::codec::{self, Row, SoundValue};
 use super::database::read_error;
@@ -7,7 +6,7 @@ use super::journal::Journal;
 use super::memtable::TableChanges;
 use super::{Corrupt, ReadError, Table};
 use bytes::Bytes;
-use redb::{ReadOnlyTable, ReadableTableMetadata};
+use redb::ReadOnlyTable;
 use std::ops::Bound;
 
 /// A table as it was when a read began.
@@ -73,140 +72,46 @@ pub(super) struct TableSearch<'a> {
     pub(super) table: Table,
     pub(super) rows: &'a Snapshot,
     pub(super) journal: &'a Journal,
-    /// Whether the memtable has a later change of a row. Such a row is passed over, sound or not.
-    pub(super) is_replaced: &'a dyn Fn(&[u8]) -> bool,
 }
 
 impl TableSearch<'_> {
-    fn corrupt(&self, key: &[u8]) -> Corrupt {
-        Corrupt { table: self.table, key: key.to_vec() }
-    }
-
-    fn range(&self, range: KeyRange) -> Result<RawRows, ReadError> {
-        self.rows.range::<&[u8]>(range).map_err(|e| read_error(self.table, e))
+    fn row<T: RowView>(&self, key: &[u8], stored: &[u8]) -> Result<Result<T, Corrupt>, ReadError> {
+        match codec::parse(key, stored) {
+            Some(value) => load(self.journal, (self.table, key), value),
+            None => Ok(Err(Corrupt { table: self.table, key: key.to_vec() })),
+        }
     }
 
     /// The row under a key.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Row>, ReadError> {
-        let Some(stored) = self.rows.get(key).map_err(|e| read_error(self.table, e))? else {
-            return self.expect_absence(key).map(|()| None);
-        };
-        let value = codec::parse(key, stored.value()).ok_or_else(|| self.corrupt(key))?;
-        Ok(Some(load(self.journal, (self.table, key), value)??))
+        let stored = self.rows.get(key).map_err(|e| read_error(self.table, e))?;
+        stored.map(|stored| Ok(self.row(key, stored.value())??)).transpose()
     }
 
-    /// `Ok` when the key's absence can be believed: its place lies between rows that are sound and in
-    /// order. A wrong key in a leaf misleads a search only to a place next to itself; one in a branch
-    /// only to the edge of a wrong leaf, where the order shows it.
-    fn expect_absence(&self, key: &[u8]) -> Result<(), ReadError> {
-        if self.rows.is_empty().map_err(|e| read_error(self.table, e))? {
-            return Ok(());
-        }
-        let mut before = self.range((Bound::Unbounded, Bound::Excluded(key)))?.rev();
-        let mut after = self.range((Bound::Included(key), Bound::Unbounded))?;
-        let sides: [(&mut dyn Iterator<Item = _>, bool); 2] =
-            [(&mut before, true), (&mut after, false)];
-        let mut has_neighbour = false;
-        for (side, is_before) in sides {
-            for entry in side {
-                let (near, stored) = entry.map_err(|e| read_error(self.table, e))?;
-                has_neighbour = true;
-                match codec::parse(near.value(), stored.value()) {
-                    None if (self.is_replaced)(near.value()) => {}
-                    None => return Err(self.corrupt(key).into()),
-                    Some(_) if near.value() == key || (near.value() < key) != is_before => {
-                        return Err(out_of_order(self.table));
-                    }
-                    Some(_) => break,
-                }
-            }
-        }
-        if has_neighbour { Ok(()) } else { Err(out_of_order(self.table)) }
-    }
-
-    /// The first `limit` sound rows of a range, and the damaged ones that may belong to it.
+    /// The first `limit` sound rows of a range, and the damaged ones among them. Skips the rows that have a later
+    /// change in `recent`.
     pub(super) fn scan<T: RowView>(
         &self,
         range: KeyRange,
         limit: usize,
+        recent: &TableChanges,
     ) -> Result<Vec<FoundRow<T>>, ReadError> {
-        let mut found = self.rows_before(range)?;
-        self.collect(range, limit, &mut found).map(|()| found)
-    }
-
-    /// The row for a scan's result, unless it is replaced. `value`: `None` if it is damaged.
-    fn found<T: RowView>(
-        &self,
-        key: &[u8],
-        value: Option<SoundValue>,
-    ) -> Result<Option<FoundRow<T>>, ReadError> {
-        if (self.is_replaced)(key) {
-            return Ok(None);
-        }
-        let row = match value {
-            Some(value) => load(self.journal, (self.table, key), value)?,
-            None => Err(self.corrupt(key)),
-        };
-        Ok(Some((key.to_vec(), row)))
-    }
-
-    /// Rows that a search for the lower bound may have jumped over: it compares keys, and a damaged one can
-    /// mislead it. Walks back row by row to the first sound one before the range.
-    fn rows_before<T: RowView>(&self, (from, to): KeyRange) -> Result<Vec<FoundRow<T>>, ReadError> {
-        let mut found = Vec::new();
-        for entry in self.range((Bound::Unbounded, gap_before(from)))?.rev() {
+        let mut rows = self.rows.range::<&[u8]>(range).map_err(|e| read_error(self.table, e))?;
+        let (mut found, mut sound) = (Vec::new(), 0);
+        while sound < limit {
+            let Some(entry) = rows.next() else { break };
             let (key, stored) = entry.map_err(|e| read_error(self.table, e))?;
-            let key = key.value();
-            match codec::parse(key, stored.value()) {
-                Some(_) if !is_from(from, key) => break,
-                Some(_) if !is_below(to, key) => {}
-                value => found.extend(self.found(key, value)?),
+            if !recent.contains_key(key.value()) {
+                let row = self.row(key.value(), stored.value())?;
+                sound += usize::from(row.is_ok());
+                found.push((key.value().to_vec(), row));
             }
         }
-        found.reverse();
         Ok(found)
-    }
-
-    /// Walks forward from the bound by place, not by key, until a sound row lies beyond the end.
-    fn collect<T: RowView>(
-        &self,
-        (from, to): KeyRange,
-        limit: usize,
-        found: &mut Vec<FoundRow<T>>,
-    ) -> Result<(), ReadError> {
-        let mut taken = found.iter().filter(|(_, row)| row.is_ok()).count();
-        let mut last: Option<Vec<u8>> = None;
-        for entry in self.range((from, Bound::Unbounded))? {
-            if taken >= limit {
-                return Ok(());
-            }
-            let (key, stored) = entry.map_err(|e| read_error(self.table, e))?;
-            let (key, stored) = (key.value(), stored.value());
-            let value = codec::parse(key, stored);
-            if value.is_some() {
-                if last.as_deref().is_some_and(|last| key <= last) {
-                    return Err(out_of_order(self.table));
-                }
-                key.clone_into(last.get_or_insert_default());
-                if !is_below(to, key) {
-                    return Ok(());
-                }
-            }
-            if value.is_none() || is_from(from, key) {
-                let row = self.found(key, value)?;
-                taken += usize::from(row.as_ref().is_some_and(|(_, row)| row.is_ok()));
-                found.extend(row);
-            }
-        }
-        Ok(())
     }
 }
 
-/// Rows as the tree has them; not verified.
-type RawRows = redb::Range<'static, &'static [u8], &'static [u8]>;
-
 /// Puts the rows that the memtable has written among those of a scan of the tables, up to `limit` sound ones.
-/// A damaged row keeps its place in the scan, as its key may be wrong.
 pub(super) fn merge<T: RowView>(
     journal: &Journal,
     table: Table,
@@ -220,9 +125,8 @@ pub(super) fn merge<T: RowView>(
     let mut recent = recent.into_iter().filter_map(|(key, value)| Some((key, value?))).peekable();
     let (mut merged, mut taken) = (Vec::new(), 0);
     while taken < limit {
-        let goes_first = |(key, row): &FoundRow<T>| {
-            row.is_err() || recent.peek().is_none_or(|(other, _)| key < other)
-        };
+        let goes_first =
+            |(key, _): &FoundRow<T>| recent.peek().is_none_or(|(other, _)| key < other);
         let (key, row) = match scanned.next_if(goes_first) {
             Some(row) => row,
             None => {
@@ -237,32 +141,10 @@ pub(super) fn merge<T: RowView>(
     Ok(merged)
 }
 
-fn out_of_order(table: Table) -> ReadError {
-    ReadError::Damaged { table, why: "its rows are out of order".to_owned() }
-}
-
-/// The upper bound of what lies before a lower bound.
-fn gap_before(from: Bound<&[u8]>) -> Bound<&[u8]> {
-    match from {
-        Bound::Included(key) => Bound::Excluded(key),
-        Bound::Excluded(key) => Bound::Included(key),
-        // Nothing does; the empty key is the least of all.
-        Bound::Unbounded => Bound::Excluded(&[]),
-    }
-}
-
 pub(super) fn is_below(to: Bound<&[u8]>, key: &[u8]) -> bool {
     match to {
         Bound::Included(end) => key <= end,
         Bound::Excluded(end) => key < end,
-        Bound::Unbounded => true,
-    }
-}
-
-pub(super) fn is_from(from: Bound<&[u8]>, key: &[u8]) -> bool {
-    match from {
-        Bound::Included(start) => key >= start,
-        Bound::Excluded(start) => key > start,
         Bound::Unbounded => true,
     }
 }

@@ -365,7 +365,7 @@ impl Writer {
         if !self.appender.fits(bytes) {
             self.end_segment().await?;
         }
-        if !self.appender.fits(bytes) || self.shared.rows.removes_damaged(&changes) {
+        if !self.appender.fits(bytes) {
             let by = self.empty_journal().await?;
             let by = self.shared.checkpoint(by, &changes, Checkpoint::Direct);
             self.checkpointer = idle(by.ok_or(CHECKPOINT_FAILED)?);

@@ -74,6 +74,7 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<HandClock>) -> Node {
         password_cost_log2: 4,
         metrics: Arc::new(String::new),
         memory: tertulia_base::memory::MemoryPlan::within(None),
+        replaces: None,
         peer_tls: true,
         before_serving: None,
         readiness: Default::default(),

@@ -41,7 +41,7 @@ use tertulia_protocol::record::{
     Ending, Filter, Kind, Queue, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_protocol::settings::QueueConfig;
-use tertulia_protocol::stream::{Loaded, MessageId, Place, Stream, StreamKind, SubscriptionSet};
+use tertulia_protocol::stream::{MessageId, Place, SubscriptionSet};
 use tertulia_replication::Replication;
 use tertulia_replication::maintenance::Maintenance;
 use tertulia_replication::maintenance::links::{Link as Road, Tells};
@@ -61,7 +61,7 @@ use tertulia_replication::repair::{PeerCopy, RepairAnswer, RepairRequest, Repair
 use tertulia_replication::replica::damaged::Damaged;
 use tertulia_replication::replica::stream_cell::Side;
 use tertulia_replication::replica::timers::Timers;
-use tertulia_replication::replica::{Replica, ReplicaParts, settings};
+use tertulia_replication::replica::{Replica, ReplicaParts};
 use tertulia_replication::server::{forward_handler, repair_handler, replica_handlers};
 use tertulia_security::keys::{ClusterSecret, DataKey, Keys};
 use tertulia_store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
@@ -669,21 +669,44 @@ impl Three {
         self.0.members[node].replica.forget(STREAM);
     }
 
-    /// Puts a replica into the state in which it loads a queue whose message rows have lost their names.
-    pub async fn lose_names(&self, node: usize) {
-        let replica = &self.0.members[node].replica;
-        let rules = settings::of_queue(&QueueConfig::default());
-        replica.cell(STREAM).await.unwrap().decide(|stream| {
-            let loaded = Loaded { meta: stream.meta(), is_suspect: true, ..Loaded::default() };
-            *stream =
-                Stream::load((replica.node(), Boot(1)), StreamKind::Queue, loaded, 0, &|_| rules);
-        });
+    /// Lets a replica lose its message rows, and notice that its copy is damaged.
+    pub async fn lose_messages(&self, node: usize) {
+        self.lose_rows(node, Table::Messages).await;
+        self.mark_damaged(node).await;
     }
 
-    /// Lets a node renew its damaged streams. Returns whether none is left.
+    /// Deletes all rows of a node's table. Returns how many there were.
+    pub async fn lose_rows(&self, node: usize, table: Table) -> usize {
+        let store = self.0.members[node].replica.store();
+        let rows = store.keys(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
+        let ops: Vec<_> = rows.into_iter().map(|(key, _)| RowOp::Delete { table, key }).collect();
+        let (count, bytes) = (ops.len(), ops.iter().map(RowOp::bytes).sum());
+        store.submit(store.admit(WriteClass::Reserve, bytes).unwrap(), ops).await.unwrap();
+        count
+    }
+
+    /// Lets one node have another one read its messages back. Returns whether they are intact.
+    pub async fn read_back(&self, node: usize, other: usize) -> bool {
+        self.0.members[node].repairer.read_back_at(STREAM, NodeId(other as u64)).await.unwrap()
+    }
+
+    /// Damages a replica's meta row, and lets it run into that.
+    pub async fn mark_damaged(&self, node: usize) {
+        assert!(self.read_damaged(node, Table::Streams).await);
+        assert!(self.0.members[node].replica.cell(STREAM).await.is_err());
+    }
+
+    /// Takes a damaged replica through all steps of its repair.
+    pub async fn refill(&self, node: usize) {
+        assert!(!self.renew(node).await, "its earlier votes may still be under way");
+        self.pass(tertulia_base::limits::OPERATION_TIME + Duration::from_secs(1));
+        assert!(self.renew(node).await, "it is repaired");
+    }
+
+    /// Lets a node take the next step in repairing its damaged streams. Returns whether none is left.
     pub async fn renew(&self, node: usize) -> bool {
         let Member { repairer, replica, .. } = &self.0.members[node];
-        repairer.renew_damaged().await;
+        repairer.refill_damaged().await;
         replica.damaged().is_empty()
     }
 

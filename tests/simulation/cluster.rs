@@ -16,11 +16,12 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 use tertulia_broker::RegistrationPolicy;
 use tertulia_node::config::{Advertise, Settings};
 use tertulia_node::recovery::SurvivingCopy;
-use tertulia_node::{Node, Parts, StartError};
+use tertulia_node::{MemberState, Node, Parts, StartError};
 use tertulia_security::ClusterSecret;
 use tokio::sync::Notify;
 use turmoil::Sim;
@@ -70,6 +71,10 @@ struct Machine {
     losing: Cell<Option<(u64, u64)>>,
     /// Its node found that the disk is an older copy.
     is_lost: Cell<bool>,
+    /// The node that last ran on it as one of several members, as the file `member` has it.
+    member: Cell<Option<NodeId>>,
+    /// The member whose store was set aside here.
+    replaces: Cell<Option<NodeId>>,
     /// Tells its process to end in order.
     told: Notify,
     /// All other disks are lost: its node is to go on as a cluster of its own.
@@ -135,6 +140,8 @@ impl Cluster {
             losing: Cell::new(None),
             failing: Cell::new(None),
             is_lost: Cell::new(false),
+            member: Cell::new(None),
+            replaces: Cell::new(None),
             told: Notify::new(),
             recovers: Cell::new(false),
             rots: Cell::new(None),
@@ -169,6 +176,7 @@ impl Cluster {
             metrics: Arc::new(String::new),
             memory: tertulia_base::memory::MemoryPlan::within(None),
             peer_tls: false,
+            replaces: machine.replaces.get(),
             before_serving: None,
             readiness: Default::default(),
         }
@@ -235,8 +243,9 @@ impl Cluster {
                 self.shared.note(sim_now(), &format!("{name} up, boot {}", node.boot().0));
                 tokio::task::spawn_local(look_within(&node, self.shared.clone()));
                 let why = tokio::select! {
-                    why = node.must_end() => Some(why.to_owned()),
-                    () = self.machines[at].told.notified() => None,
+                                    why = node.must_end() => Some(why.to_owned()),
+                                    () = self.machines[at].told.notified() => None,
+                () = self.track_membership(at, &node) => None,
                 };
                 match why {
                     Some(why) => {
@@ -254,13 +263,33 @@ impl Cluster {
                 | StartError::Replaced { .. }
                 | StartError::Unused { .. }),
             ) => {
-                // As `tertulia serve` or an operator does: the folder is set aside, and a new node starts.
+                // As `tertulia serve` does: the store is set aside, and a new node starts.
                 self.machines[at].is_lost.set(true);
                 error.to_string()
             }
             // No row keeps a node from starting, however its last process has ended.
             Err(error) if error.to_string().contains("damaged") => panic!("{name}: {error}"),
             Err(error) => format!("it did not start: {error}"),
+        }
+    }
+
+    /// Does what `tertulia serve` does with the file `member`. Runs for ever.
+    async fn track_membership(&self, at: usize, node: &Node) {
+        let machine = &self.machines[at];
+        loop {
+            match node.member_state() {
+                MemberState::Clustered(member) => {
+                    machine.member.set(Some(member.node));
+                    let has_replaced = machine.replaces.take().is_some();
+                    self.shared.saw(sometimes::STORE_REPLACED, u64::from(has_replaced));
+                }
+                MemberState::Standalone => {
+                    machine.member.set(None);
+                    machine.replaces.set(None);
+                }
+                MemberState::Pending => {}
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
@@ -280,7 +309,12 @@ impl Cluster {
         machine.disk.borrow_mut().end(end, now_ms);
         if end == End::Wiped {
             self.shared.nodes.borrow_mut()[at] = None;
+            // A store that is set aside leaves the file `member`; a lost disk does not.
+            let member = machine.member.get().filter(|_| machine.is_lost.take());
+            machine.member.set(member);
+            machine.replaces.set(member);
         }
+        machine.is_lost.set(false);
         machine.losing.set(None);
         machine.failing.set(None);
         machine.up_ms.set(None);
@@ -492,7 +526,7 @@ impl Cluster {
                     assert!(!has_starved, "R9: {} has ended for lack of room: {why}", machine.name);
                     self.handle_unreadable_store(at, &why);
                     let (end, down_ms) = match machine.failing.get() {
-                        _ if machine.is_lost.take() => (End::Wiped, RESTART_MS),
+                        _ if machine.is_lost.get() => (End::Wiped, RESTART_MS),
                         Some((fate, down_ms)) if fate.is_multiple_of(2) => (End::Killed, down_ms),
                         Some((fate, down_ms)) => (End::PowerLoss(fate), down_ms),
                         None => (End::Killed, RESTART_MS),

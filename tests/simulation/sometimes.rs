@@ -17,6 +17,7 @@ pub const LEFT: &str = "a reader left its topic";
 pub const SENT_DAILY: &str = "a key was used again after its window";
 pub const FORGOTTEN: &str = "names that were free everywhere were forgotten";
 pub const RESTORED: &str = "a disk was put back to what it was";
+pub const STORE_REPLACED: &str = "a node that had set its store aside became a member again";
 pub const DAMAGED: &str = "a message did not open, and its node knew";
 pub const RENEWED: &str = "a stream whose rows were damaged was copied anew";
 pub const LAST_BYTE: &str = "a node wrote to a disk that was full to the last byte";
@@ -119,6 +120,7 @@ const POINTS: &[&str] = &[
     SENT_DAILY,
     FORGOTTEN,
     RESTORED,
+    STORE_REPLACED,
     DAMAGED,
     RENEWED,
     LIFE_ENDED,

@@ -130,6 +130,11 @@ const progress = (change) => card(
     ${atRisk(change)}
   </div>`);
 
+/** @param {MemberView} member */
+const scrubState = ({ scrubbed_at: at, scrub_remaining: n }) => html`
+  ${at ? when(at) : html`<span class="muted">–</span>`}
+  ${n > 0 && html`<p class="hint">${t("scrubbing", { n })}</p>`}`;
+
 /** @param {ClusterView} cluster @param {LayoutView | undefined} layout */
 function members(cluster, layout) {
   const place = (/** @type {MemberView} */ member) => layout?.members.find(({ node }) => node === member.node);
@@ -142,6 +147,7 @@ function members(cluster, layout) {
       { head: t("version"), style: "widest", cell: (member) => member.version },
       { head: t("streams"), style: "wide number", cell: (member) => count(member.streams) },
       { head: t("behind"), style: "wide number", cell: (member) => count(member.under_replicated, "alarm") },
+      { head: t("scrubbed"), style: "widest", cell: scrubState },
       layout !== undefined && { head: t("weight"), style: "widest number", cell: (member) => place(member)?.weight },
       layout !== undefined && actionColumn((member) => orders(member, cluster, layout)),
     ])}</div>`);

@@ -164,6 +164,8 @@ export const ADMIN_TEXTS = {
   version: ["Version", "Versión"],
   streams: ["Copies", "Copias"],
   behind: ["Behind", "Atrasadas"],
+  scrubbed: ["Last scrub", "Última verificación"],
+  scrubbing: ["Scrubbing: {n} left", "Verificando: quedan {n}"],
   weight: ["Weight", "Peso"],
   "order.join": ["Join", "Unir"],
   "orderTitle.join": ["Have {name} join?", "¿Unir {name}?"],

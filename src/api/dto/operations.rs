@@ -75,6 +75,10 @@ pub struct MemberView {
     pub clock_ahead_seconds: i64,
     /// Whether damage was found on its disk; its log says what is damaged.
     pub damaged: bool,
+    /// Queues and topics that its scrubber has yet to read in the current pass; 0 between passes.
+    pub scrub_remaining: i32,
+    /// When its scrubber last finished reading all its data; `null` before the first pass.
+    pub scrubbed_at: Option<Time>,
 }
 
 impl From<cluster::ClusterState> for ClusterView {
@@ -126,7 +130,10 @@ impl From<cluster::NodeState> for MemberView {
             disk: disk.to_owned(),
             streams_to_copy: count(ailments.streams_to_copy),
             clock_ahead_seconds: ailments.seconds_ahead,
-            damaged: ailments.had_damaged_metadata
+            scrub_remaining: count(ailments.scrub_remaining),
+            scrubbed_at: (ailments.last_scrub_ms > 0).then_some(Time(ailments.last_scrub_ms)),
+            damaged: state.replaces.is_some()
+                || ailments.had_damaged_metadata
                 || ailments.damaged_streams > 0
                 || ailments.damaged_messages > 0,
         }

@@ -149,7 +149,8 @@ const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4
     "members": [{"node": "5f0c1d2e3a4b5c6d", "address": "broker1.example.com:7420",
     "zone": "hall-1", "state": "alive", "role": "member", "version": "0.1.0", "streams": 2,
     "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "streams_to_copy": 0,
-    "clock_ahead_seconds": 0, "damaged": false}]}"#;
+    "clock_ahead_seconds": 0, "damaged": false, "scrub_remaining": 0,
+    "scrubbed_at": "2026-03-01T02:00:00Z"}]}"#;
 
 const BACKLOGS: &str = r#"{"items": [{"kind": "queue", "name": "orders", "owner": "alice",
     "paused": false, "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "dead_letters": 0, "bytes": 312,

@@ -3,6 +3,7 @@
 
 use super::ClusterControl;
 use super::layout::ONCE;
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -126,7 +127,9 @@ impl ClusterControl {
         let is_copied = self.copy_all(&told).await;
         self.coordinator.replica().damaged().tell_to_copy(0);
         if !is_copied {
-            return Err("too few of the replicas of a queue or topic answer".to_owned());
+            return Err(
+                "too few replicas of a queue or topic respond, or one is being repaired".to_owned()
+            );
         }
         if phase == ChangePhase::Joint {
             // The new replicas may soon decide without the old ones. A node that still uses an older layout
@@ -195,8 +198,9 @@ impl ClusterControl {
     ) -> bool {
         let left = |node: &NodeId| told.contains(node) && !done.contains_key(node);
         let left: Vec<NodeId> = stream.view.before().replicas().into_iter().filter(left).collect();
+        let is_idle = left.is_empty();
         // A replica that stays while others leave: the copy below fills the holes that this finds [R2].
-        if !left.is_empty()
+        if !is_idle
             && stream.view.before().has(self.cluster.node)
             && let Err(error) = self.repairer.read_back(stream.generation).await
         {
@@ -212,9 +216,28 @@ impl ClusterControl {
                 }
             }
         }
+        let is_copied = self.repairer.is_all_copied(&stream, &done)
+            && (is_idle || self.are_others_intact(&stream, told).await);
         // A stream that was deleted meanwhile needs no copies.
-        self.coordinator.stream_of(stream.generation).is_none()
-            || self.repairer.is_all_copied(&stream, &done)
+        is_copied || self.coordinator.stream_of(stream.generation).is_none()
+    }
+
+    /// Before a new replica takes over from one that still responds, the replicas that stay read their copies back
+    /// [R2]. Returns whether those that respond are intact.
+    async fn are_others_intact(&self, stream: &StreamRef, responding: &BTreeSet<NodeId>) -> bool {
+        let view = &stream.view;
+        let [old, new] = view.sets() else { return true };
+        let (staying, leaving): (Vec<NodeId>, Vec<NodeId>) = old
+            .iter()
+            .filter(|node| responding.contains(node))
+            .partition(|node| new.contains(node));
+        // The second phase only adds what was written during the first.
+        let is_first_phase = view.deciding().len() == 1;
+        if !is_first_phase || !view.is_new(self.cluster.node) || leaving.is_empty() {
+            return true;
+        }
+        let read = staying.iter().map(|node| self.repairer.read_back_at(stream.generation, *node));
+        join_all(read).await.into_iter().all(|is_intact| is_intact == Ok(true))
     }
 
     /// Reports in the layout that this node has copied all it had to. The last node to do so ends the

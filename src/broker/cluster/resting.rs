@@ -83,7 +83,8 @@ impl ClusterControl {
         self.turn(LayoutOrder::Locate { node, zone }).await
     }
 
-    async fn turn(&self, order: LayoutOrder) -> Result<(), String> {
+    /// Gives an order on behalf of the cluster itself.
+    pub(super) async fn turn(&self, order: LayoutOrder) -> Result<(), String> {
         let ordered = Ordered { order, accepts_loss: false, is_dry: false };
         let done = self.order_layout(ordered).await;
         done.map(|_| ())

@@ -24,6 +24,8 @@ const MEMBER_COLUMNS: &[Column] = &[
     ("VERSION", "/version"),
     ("STREAMS", "/streams"),
     ("BEHIND", "/under_replicated"),
+    ("SCRUBBING", "/scrub_remaining"),
+    ("SCRUBBED", "/scrubbed_at"),
 ];
 
 #[derive(Debug, Subcommand)]

@@ -32,6 +32,7 @@ const ZONE: &str = "zone";
 const RELEASE: &str = "version";
 const LAYOUT: &str = "layout";
 const RECORDS: &str = "records";
+const REPLACES: &str = "replaces";
 const AILMENTS: &str = "ails";
 
 /// What is wrong with a node, as it says itself.
@@ -49,6 +50,10 @@ pub struct Ailments {
     pub damaged_messages: u64,
     /// Queues and topics that it has to keep by the last change of the layout, and has not copied yet.
     pub streams_to_copy: u64,
+    /// Queues and topics that its scrubber's current pass has not read yet; 0 between passes.
+    pub scrub_remaining: u64,
+    /// When its scrubber finished the last pass, Unix time in ms; 0: never.
+    pub last_scrub_ms: u64,
     /// How far its wall clock is ahead of the cluster's; below 0: how far it is behind. Small differences are
     /// none.
     pub seconds_ahead: i64,
@@ -75,6 +80,8 @@ pub struct Member {
     pub layout: Option<ViewId>,
     /// The digest of all records that it had a moment ago; `None` when it says nothing that is understood.
     pub records: Option<u64>,
+    /// The member whose damaged store it has set aside, and whose place it wants.
+    pub replaces: Option<NodeId>,
     /// What is wrong with it.
     pub ailments: Ailments,
     /// Whether it seems alive.
@@ -266,6 +273,7 @@ fn read(id: &ChitchatId, state: &NodeState, is_alive: bool) -> Option<(NodeId, M
         version: text(RELEASE),
         layout: state.get(LAYOUT).and_then(read_layout),
         records: state.get(RECORDS).and_then(|hex| u64::from_str_radix(hex, 16).ok()),
+        replaces: state.get(REPLACES).and_then(NodeId::parse),
         ailments: state.get(AILMENTS).and_then(read_ailments).unwrap_or_default(),
         is_alive,
     };
@@ -282,7 +290,8 @@ fn write_ailments(ailments: Ailments) -> String {
     let Ailments { is_disk_full, damaged_streams, streams_to_copy, seconds_ahead, .. } = ailments;
     let (full, metadata) = (u8::from(is_disk_full), u8::from(ailments.had_damaged_metadata));
     let low = u8::from(ailments.is_disk_low);
-    format!("{full}/{low}/{metadata}/{damaged_streams}/{streams_to_copy}/{seconds_ahead}")
+    let scrub = format!("{}/{}", ailments.scrub_remaining, ailments.last_scrub_ms);
+    format!("{full}/{low}/{metadata}/{damaged_streams}/{streams_to_copy}/{scrub}/{seconds_ahead}")
 }
 
 fn read_ailments(text: &str) -> Option<Ailments> {
@@ -291,6 +300,7 @@ fn read_ailments(text: &str) -> Option<Ailments> {
     let (is_disk_full, is_disk_low, had_damaged_metadata) =
         (next()? == 1, next()? == 1, next()? == 1);
     let (damaged_streams, streams_to_copy) = (next()?, next()?);
+    let (scrub_remaining, last_scrub_ms) = (next()?, next()?);
     let seconds_ahead = parts.next()?.parse().ok()?;
     let damaged_messages = 0;
     Some(Ailments {
@@ -300,6 +310,8 @@ fn read_ailments(text: &str) -> Option<Ailments> {
         damaged_streams,
         damaged_messages,
         streams_to_copy,
+        scrub_remaining,
+        last_scrub_ms,
         seconds_ahead,
     })
 }
@@ -317,6 +329,7 @@ fn facts(me: &Member) -> Vec<(String, String)> {
         (RELEASE, Some(me.version.clone())),
         (LAYOUT, layout),
         (RECORDS, me.records.map(as_hex)),
+        (REPLACES, me.replaces.map(|node| node.to_string())),
         (AILMENTS, Some(write_ailments(me.ailments))),
     ];
     facts.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()

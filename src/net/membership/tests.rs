@@ -61,6 +61,7 @@ async fn start(secret: &ClusterSecret, node: u64, boot: u64, seeds: &[SocketAddr
         version: "1.2.3".to_owned(),
         layout: Some(ViewId { version: 1, hash: 0xfeed }),
         records: None,
+        replaces: None,
         ailments: Ailments::default(),
         is_alive: true,
     };
@@ -159,6 +160,7 @@ fn r38_what_is_told_of_a_node_is_small() {
         version: "1.2.3".to_owned(),
         layout: Some(ViewId { version: 12, hash: u64::MAX }),
         records: Some(u64::MAX),
+        replaces: None,
         ailments: Ailments::default(),
         is_alive: true,
     };
@@ -168,6 +170,6 @@ fn r38_what_is_told_of_a_node_is_small() {
     pin(
         "what is told of a node",
         told.iter().map(|(key, value)| key.len() + value.len()).sum(),
-        133,
+        137,
     );
 }

@@ -10,7 +10,7 @@ use tertulia_base::seams::ByteStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The oldest and the newest protocol that this release speaks.
-const PROTOCOLS: (u16, u16) = (12, 12);
+const PROTOCOLS: (u16, u16) = (13, 13);
 /// What a greeting begins with.
 const MAGIC: [u8; 4] = *b"TTLA";
 /// Stands for the cluster of a node that is in none yet. Such a node may only ask, on a connection of the

@@ -11,6 +11,7 @@ use tertulia_api::MetricsAccess;
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
 use tertulia_broker::RegistrationPolicy;
+use tertulia_replication::repair::ScrubSettings;
 use tertulia_security::{CertificateNames, is_host_name};
 use tertulia_store::StoreSettings;
 
@@ -29,6 +30,8 @@ pub struct Settings {
     pub auth: AuthSettings,
     /// `store.…`
     pub store: StoreSettings,
+    /// `store.scrub_…`
+    pub scrub: ScrubSettings,
     /// `shutdown.…`
     pub shutdown: ShutdownSettings,
     /// `log.…`
@@ -181,6 +184,7 @@ impl Default for Settings {
                 segment_bytes: limits::SEGMENT_BYTES,
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
             },
+            scrub: ScrubSettings::default(),
             shutdown: ShutdownSettings { notice: None, grace: Duration::from_secs(10) },
             log: LogSettings { format: LogFormat::Text, level: "info".to_owned() },
         }
@@ -228,6 +232,7 @@ impl Settings {
             http,
             auth: check_auth(&raw.auth)?,
             store: check_store(&raw.store)?,
+            scrub: check_scrub(&raw.store)?,
             shutdown: ShutdownSettings { notice, grace },
             log: check_log(&raw.log)?,
         })
@@ -402,6 +407,14 @@ fn check_store(raw: &RawStore) -> Result<StoreSettings, SettingFault> {
         segment_bytes: within("store.segment_bytes", raw.segment_bytes, 1 << 20, 64 << 20)?,
         reserve_bytes: within("store.reserve_bytes", raw.reserve_bytes, least, u64::MAX >> 1)?,
     })
+}
+
+fn check_scrub(raw: &RawStore) -> Result<ScrubSettings, SettingFault> {
+    let seconds =
+        within("store.scrub_interval_seconds", raw.scrub_interval_seconds, 1, 365 * 86_400)?;
+    let rate =
+        within("store.scrub_bytes_per_second", raw.scrub_bytes_per_second, 1 << 16, 1 << 40)?;
+    Ok(ScrubSettings { interval: Duration::from_secs(seconds), bytes_per_second: rate })
 }
 
 fn check_log(raw: &RawLog) -> Result<LogSettings, SettingFault> {

@@ -53,6 +53,8 @@ const KEYS: &[(&str, Form)] = &[
     ("store.cache_bytes", Form::Number),
     ("store.segment_bytes", Form::Number),
     ("store.reserve_bytes", Form::Number),
+    ("store.scrub_interval_seconds", Form::Number),
+    ("store.scrub_bytes_per_second", Form::Number),
     ("shutdown.notice_seconds", Form::Number),
     ("shutdown.grace_seconds", Form::Number),
     ("log.format", Form::Text),
@@ -164,6 +166,10 @@ raw! {
         segment_bytes: u64,
         /// `store.reserve_bytes`
         reserve_bytes: u64,
+        /// `store.scrub_interval_seconds`
+        scrub_interval_seconds: u64,
+        /// `store.scrub_bytes_per_second`
+        scrub_bytes_per_second: u64,
     }
 }
 raw! {

@@ -250,6 +250,8 @@ fn nonsense_is_refused_with_key_and_fix() {
         ("cluster.seeds = [\"a:1\", \"A:1\"]", "cluster.seeds", "name each node once"),
         ("cluster.listen = \"0.0.0.0:7421\"", "cluster.advertise", "that other nodes use"),
         ("store.cache_bytes = 1", "store.cache_bytes", "1048576 to"),
+        ("store.scrub_interval_seconds = 0", "store.scrub_interval_seconds", "1 to 31536000"),
+        ("store.scrub_bytes_per_second = 0", "store.scrub_bytes_per_second", "65536 to"),
         ("store.segment_bytes = 1", "store.segment_bytes", "1048576 to 67108864"),
         ("store.reserve_bytes = 1", "store.reserve_bytes", "33554432 to"),
         ("shutdown.notice_seconds = 3601", "shutdown.notice_seconds", "0 to 3600"),

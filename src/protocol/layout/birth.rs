@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// How far a node has come in founding its cluster. Durable before other nodes see it. Only appended to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +141,11 @@ pub enum Obstacle {
         /// Two of them.
         seeds: [String; 2],
     },
+    /// This node has set a member's damaged store aside, and finds no other member.
+    NoMembers {
+        /// The member that it replaces.
+        replaces: NodeId,
+    },
 }
 
 impl fmt::Display for Obstacle {
@@ -183,8 +189,21 @@ impl fmt::Display for Obstacle {
             Self::TwoClusters { seeds: [one, other] } => {
                 write!(f, "{one} and {other} are in different clusters; take one of them out")
             }
+            Self::NoMembers { replaces } => {
+                write!(f, "no member responds. {}", replacement_hint(*replaces))
+            }
         }
     }
+}
+
+/// What a node says at `/readyz` while it waits to replace the member whose damaged store it has set aside.
+#[must_use]
+pub fn replacement_hint(old: NodeId) -> String {
+    format!(
+        "The store of member {old} was damaged or outdated, and is kept in `store.damaged-{old}`. This node takes its \
+         place once a majority of the members is up. If they are lost for good, stop it, rename that directory to \
+         `store`, and run `tertulia cluster recover`"
+    )
 }
 
 /// The founding of a cluster, as one node sees it.
@@ -197,6 +216,7 @@ pub struct Birth {
     is_used: bool,
     /// The nodes known to have voted as this node did. A vote never changes, so old answers count too.
     votes: BTreeSet<NodeId>,
+    replaces: Option<NodeId>,
 }
 
 impl Birth {
@@ -204,7 +224,22 @@ impl Birth {
     #[must_use]
     pub fn new(shown: BirthReport) -> Self {
         let BirthReport { node, seeds, standing, version, is_used } = shown;
-        Self { node, seeds, standing, version, is_used, votes: BTreeSet::from([node]) }
+        Self {
+            node,
+            seeds,
+            standing,
+            version,
+            is_used,
+            votes: BTreeSet::from([node]),
+            replaces: None,
+        }
+    }
+
+    /// Names the member whose damaged store this node has set aside, if any. Such a node only enters an existing
+    /// cluster.
+    #[must_use]
+    pub fn replacing(self, replaces: Option<NodeId>) -> Self {
+        Self { replaces, ..self }
     }
 
     /// What this node tells other nodes about itself.
@@ -282,6 +317,11 @@ impl Birth {
                     BirthStep::Wait(vec![Obstacle::TwoClusters { seeds }])
                 }
             };
+        }
+        // If all stores were damaged, the cluster must not start over empty [R59].
+        if let Some(replaces) = self.replaces.filter(|_| rule_on(Rule::ReplacementsDoNotBootstrap))
+        {
+            return BirthStep::Wait(vec![Obstacle::NoMembers { replaces }]);
         }
         let mut nodes = BTreeSet::from([self.node]);
         let mut obstacles = Vec::new();

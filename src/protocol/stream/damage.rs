@@ -1,28 +1,27 @@
-//! Messages in doubt. If the name of a damaged row cannot be read, every message that is known here and not
-//! stored may have been lost with it [R13]. Until the other replicas have reported which were lost, this
-//! replica gives no evidence about any of them.
+//! Damage: holes, and what a replica may still claim after it has lost rows [R13].
 
 use super::settle::Settling;
-use super::{Stream, push_once};
+use super::{Stream, StreamMeta};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::op::Change;
 use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
+
+impl StreamMeta {
+    /// The meta row of a replica that has lost rows, and still has the messages in `present`. A dot that is in the
+    /// context without its message counts as settled, so only these stay in it.
+    #[must_use]
+    pub fn after_damage(self, present: &DotSet) -> Self {
+        let mut context = present.numbered();
+        if !rule_on(Rule::DamagedGivesNoEvidence) {
+            context.merge(&self.context);
+        }
+        Self { context, ..self }
+    }
+}
 
 impl Stream {
-    /// Puts every known message that is not stored here in doubt, if the name of a damaged row could not be
-    /// read.
-    pub(super) fn begin_to_doubt(&mut self) {
-        if !self.is_suspect {
-            return;
-        }
-        self.doubted = self.context.clone();
-        for id in self.identities.ids() {
-            self.doubted.insert(Dot::Keyed(id));
-        }
-        self.doubted.subtract(&self.sizes.dots());
-    }
-
     /// The holes: messages here whose payload cannot be read.
     #[must_use]
     pub fn holes(&self) -> DotSet {
@@ -44,50 +43,9 @@ impl Stream {
         (lost.len(), changes)
     }
 
-    /// What is in doubt.
-    #[must_use]
-    pub fn doubted(&self) -> &DotSet {
-        &self.doubted
-    }
-
     /// Whether a reader is done with a message that was here.
     #[must_use]
     pub fn is_done(&self, reader: SubscriptionId, dot: Dot) -> bool {
-        self.is_known(dot) && !self.is_open(reader, dot) && !self.is_doubted(dot)
-    }
-
-    pub(super) fn is_doubted(&self, dot: Dot) -> bool {
-        self.is_suspect && self.doubted.contains(dot)
-    }
-
-    /// Resolves doubts by what each of the other replicas has open. A message that all of them have open
-    /// was lost here, and repair brings it back; one that none of them has open is settled; the rest stays
-    /// in doubt. By now the others must know of everything that was decided with this replica's vote before
-    /// the doubts began.
-    pub fn resolve(&mut self, open: &[DotSet]) -> Vec<Change> {
-        let mut changes = Vec::new();
-        let Some((first, rest)) = open.split_first() else { return changes };
-        let (mut lost, mut settled) = (self.doubted.intersection(first), self.doubted.clone());
-        for open in rest {
-            lost = lost.intersection(open);
-        }
-        for open in open {
-            settled.subtract(open);
-        }
-        // The lost messages leave the context, but their numbers must not be drawn again.
-        self.has_drawn(self.minted());
-        if !lost.is_empty() {
-            self.context.subtract(&lost);
-            push_once(&mut changes, Change::PutMeta);
-        }
-        for id in lost.keyed() {
-            if self.identities.remove(id) {
-                changes.push(Change::DeleteIdentity(id));
-            }
-        }
-        self.doubted.subtract(&lost);
-        self.doubted.subtract(&settled);
-        self.is_suspect = !self.doubted.is_empty();
-        changes
+        self.is_known(dot) && !self.is_open(reader, dot)
     }
 }

@@ -100,8 +100,7 @@ impl Stream {
             open: self.open_for_whom(Dot::Keyed(id)),
             is_delivered: self.is_delivered(id),
         };
-        let is_told = |fact: &KeyedFact| !self.is_suspect || !fact.open.is_empty();
-        self.identities.bucket(bucket, after).map(fact).filter(is_told).take(max).collect()
+        self.identities.bucket(bucket, after).map(fact).take(max).collect()
     }
 
     /// Those of another replica's keyed messages that this replica lacks and may store.

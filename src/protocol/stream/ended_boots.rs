@@ -72,12 +72,9 @@ pub fn farewell(route: CopyPath, ended: &BTreeMap<NodeId, Boot>, told: &[Lives])
 }
 
 impl Stream {
-    /// What this replica remembers of the nodes' boots; `None` when it cannot tell.
+    /// What this replica remembers of the nodes' boots.
     #[must_use]
-    pub fn lives(&self, route: CopyPath) -> Option<Lives> {
-        if self.is_suspect {
-            return None;
-        }
+    pub fn lives(&self, route: CopyPath) -> Lives {
         let mut lives = Lives::new();
         for Origin { node, boot, .. } in self.context.origins().filter(|it| it.route == route) {
             // Rising by node and boot.
@@ -91,7 +88,7 @@ impl Stream {
                 }
             }
         }
-        Some(lives)
+        lives
     }
 
     /// Whether any boot was ended.
@@ -108,7 +105,7 @@ impl Stream {
         if minted().count() <= minted().map(|it| it.node).collect::<BTreeSet<_>>().len() {
             return 0;
         }
-        let ended = ended(&self.lives(None).into_iter().collect::<Vec<_>>());
+        let ended = ended(&[self.lives(None)]);
         minted().filter(|it| ended.get(&it.node).is_some_and(|last| it.boot <= *last)).count()
     }
 }

@@ -46,10 +46,10 @@ pub fn done_below(told: &[(NodeId, Journey)]) -> BTreeMap<(NodeId, Boot), u64> {
 }
 
 impl Stream {
-    /// How far a reader is; `None` when this replica cannot tell.
+    /// How far a reader is; `None`: there is no such reader here.
     #[must_use]
     pub fn journey(&self, id: SubscriptionId) -> Option<Journey> {
-        let reader = self.readers.get(&id).filter(|_| !self.is_suspect)?;
+        let reader = self.readers.get(&id)?;
         let minted = self.context.origins().filter(|origin| origin.route.is_none());
         let progress = |origin: Origin| {
             let seen = self.context.high(origin.node, origin.boot);
@@ -59,12 +59,9 @@ impl Stream {
     }
 
     /// Numbers that this replica has not seen, up to a limit for each origin: the first `max` intervals of
-    /// them. `None` when it cannot tell.
+    /// them.
     #[must_use]
-    pub fn gaps(&self, below: &[(Origin, u64)], max: usize) -> Option<DotSet> {
-        if self.is_suspect {
-            return None;
-        }
+    pub fn gaps(&self, below: &[(Origin, u64)], max: usize) -> DotSet {
         let of = |(origin, up_to): &(Origin, u64)| {
             let origin = *origin;
             self.context.gaps(origin, *up_to).map(move |gap| (origin, gap))
@@ -73,7 +70,7 @@ impl Stream {
         for (origin, (first, last)) in below.iter().flat_map(of).take(max) {
             gaps.insert_range(origin, first, last);
         }
-        Some(gaps)
+        gaps
     }
 }
 

@@ -47,11 +47,11 @@ pub struct Leases {
 }
 
 impl Stream {
-    /// Whether no message is here, no key remembered, and nothing in doubt.
+    /// Whether no message is here and no key is remembered.
     fn is_idle(&self) -> bool {
         let is_done = |reader: &Reader| reader.open.is_empty() && reader.attempts.is_empty();
         let is_empty = self.sizes.len() == 0 && self.identities.len() == 0 && self.holes.is_empty();
-        is_empty && !self.is_suspect && self.readers.values().all(is_done)
+        is_empty && self.readers.values().all(is_done)
     }
 
     /// All there is to take over of the stream, if nothing is open in it.

@@ -334,8 +334,6 @@ impl Stream {
         };
         let may_take = !rule_on(Rule::BrokerLeasesToo) && matches!(op.purpose, Purpose::Expire);
         let fits = match (op.purpose, standing) {
-            // It may have been lost with a damaged row [R13].
-            (_, Standing::Settled) if self.is_doubted(dot) => return LeaseVote::NeedsPayload,
             (_, Standing::Settled) => return LeaseVote::Settled,
             (_, Standing::Leased) if !same && !may_take => return LeaseVote::Held,
             (Purpose::Deliver, Standing::Blocked) if !same => return LeaseVote::Blocked,

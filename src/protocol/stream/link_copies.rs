@@ -83,9 +83,9 @@ impl Stream {
             || copies.any(|dot| open.contains(dot) && self.may_be_dead_letter(dot))
     }
 
-    /// Whether each of some messages is not open for a reader here; `None` when it cannot be told [R13].
+    /// Whether each of some messages is not open for a reader here.
     #[must_use]
-    pub fn have_left(&self, reader: SubscriptionId, dots: &[Dot]) -> Option<Vec<bool>> {
-        (!self.is_suspect).then(|| dots.iter().map(|dot| !self.is_open(reader, *dot)).collect())
+    pub fn have_left(&self, reader: SubscriptionId, dots: &[Dot]) -> Vec<bool> {
+        dots.iter().map(|dot| !self.is_open(reader, *dot)).collect()
     }
 }

@@ -22,10 +22,6 @@ pub struct Loaded {
     pub meta: StreamMeta,
     /// Its subscription set.
     pub set: SubscriptionSet,
-    /// Messages whose rows are known to be damaged.
-    pub holes: BTreeSet<Place>,
-    /// The name of a damaged message row could not be read.
-    pub is_suspect: bool,
     /// Which messages it has, with their bytes.
     pub sizes: Sizes,
     /// Times and groups.
@@ -68,8 +64,7 @@ impl Stream {
         now_ms: u64,
         rules: &dyn Fn(SubscriptionId) -> Rules,
     ) -> Self {
-        let Loaded { offset, meta, set, holes, is_suspect, sizes, marks, identities, mut readers } =
-            loaded;
+        let Loaded { offset, meta, set, sizes, marks, identities, mut readers } = loaded;
         let mut stream = Self {
             me,
             boot,
@@ -81,9 +76,7 @@ impl Stream {
             set: Arc::new(set),
             readers: BTreeMap::new(),
             marks: marks.into_iter().collect(),
-            holes,
-            is_suspect,
-            doubted: DotSet::new(),
+            holes: BTreeSet::new(),
             admitted: BTreeMap::new(),
             offset,
             timers_offset: offset,
@@ -93,7 +86,7 @@ impl Stream {
         for (id, identity) in identities {
             stream.identities.insert(id, identity);
         }
-        stream.begin_to_doubt();
+
         let present = stream.sizes.dots();
         let mut unknown = present.clone();
         unknown.subtract(&stream.context);

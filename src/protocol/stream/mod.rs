@@ -146,10 +146,6 @@ pub struct Stream {
     sizes: Sizes,
     /// Holes: messages here whose payload cannot be read. They are not settled, and left to repair [R13].
     holes: BTreeSet<Place>,
-    /// The name of a damaged row could not be read: a message that is missing here need not be settled.
-    is_suspect: bool,
-    /// The messages that may have been lost with that row.
-    doubted: DotSet,
     /// As last set.
     offset: ClockOffset,
     /// The offset with which the readers' timers were computed.
@@ -375,7 +371,6 @@ impl Stream {
         self.readers.iter().any(is_busy)
             || self.remembered_keys() > 0
             || !self.holes.is_empty()
-            || !self.doubted.is_empty()
             || self.count_ended_lives() >= LIVES_KEPT
     }
 

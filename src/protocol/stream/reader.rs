@@ -33,6 +33,20 @@ pub struct Mark {
 }
 
 impl Mark {
+    /// The mark of a stored message; `None`: it has no delay, TTL or group.
+    #[must_use]
+    pub fn of(kept: &Kept) -> Option<Self> {
+        let header = &kept.envelope.header;
+        let is_plain = header.delay_ms == 0 && header.ttl_ms == 0 && header.group.is_none();
+        (!is_plain).then(|| Self {
+            hlc: header.hlc,
+            entered: kept.entered(),
+            delay_ms: header.delay_ms,
+            ttl_ms: header.ttl_ms,
+            group: header.group,
+        })
+    }
+
     /// When its TTL ends, on the service clock, in ms.
     pub(super) fn ends_ms(&self, offset: ClockOffset) -> Option<u64> {
         (self.ttl_ms > 0).then(|| self.entered.deadline_ms(self.ttl_ms, offset))

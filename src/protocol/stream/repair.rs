@@ -5,8 +5,8 @@
 //! seen grows, open shrinks, in any order and any number of times.
 //!
 //! Seen and not open is evidence of a settlement, and the only one that replicas exchange [R12]; a dot that
-//! is open at some replica enters a context only together with its payload. A replica that cannot tell what
-//! it lacks gives no evidence at all [R13].
+//! is open at some replica enters a context only together with its payload. A replica that has lost rows
+//! first resets its context to the messages that it still has [R13].
 
 use super::deadlines::dated_like;
 use super::reader::{Live, Reader};
@@ -44,9 +44,6 @@ pub struct Summary {
     pub set: SetMark,
     /// The seal.
     pub seal: Option<Seal>,
-    /// The name of a damaged row could not be read: a message that is missing here need not be settled
-    /// [R13].
-    pub is_suspect: bool,
 }
 
 /// A message on its way to a replica that lacks it.
@@ -75,11 +72,10 @@ impl Summary {
         all
     }
 
-    /// A digest of everything but `is_suspect` and holes. It is equal at two replicas if neither lacks
-    /// anything.
+    /// A digest of everything but holes. It is equal at two replicas if neither lacks anything.
     #[must_use]
     pub fn digest(mut self) -> u64 {
-        (self.holes, self.is_suspect) = (DotSet::new(), false);
+        self.holes = DotSet::new();
         // A reader without open messages counts like one that is not known.
         self.open.retain(|_, open| !open.is_empty());
         self.fates.retain(|_, fates| !fates.is_empty());
@@ -107,7 +103,6 @@ impl Stream {
             keyed: self.keyed_digests(now_ms),
             set: self.set.mark(),
             seal: self.seal.clone(),
-            is_suspect: self.is_suspect,
         }
     }
 
@@ -143,9 +138,7 @@ impl Stream {
             changes.extend(self.close(seal.clone()));
         }
         // Replicas with different sets of readers cannot compare what is settled [R36].
-        if rule_on(Rule::DamagedGivesNoEvidence) && theirs.is_suspect
-            || theirs.set != self.set.mark()
-        {
+        if theirs.set != self.set.mark() {
             return changes;
         }
         for id in self.begun() {

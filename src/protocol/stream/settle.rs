@@ -65,10 +65,6 @@ impl Stream {
 
     fn judge_item(&self, id: SubscriptionId, item: &SettleItem, now_ms: u64) -> SettleVote {
         let dot = item.place.1;
-        // Whether it is settled here or was lost with a damaged row cannot be told [R13].
-        if self.is_doubted(dot) {
-            return SettleVote::Lacking;
-        }
         // A queue can record the ack of a message that never came here, in its context. A topic cannot, as
         // its context speaks for every reader; nor can a keyed message be recorded, as it has no identity
         // without its content [F1, F23]. A withdrawal is about a ballot, not a message.

@@ -250,14 +250,7 @@ impl Stream {
         let bytes = row.len();
         // A message that repair brings late was counted by the replica that dispatched meanwhile.
         let is_new = kept.age_ms(now_ms) == 0;
-        let is_plain = header.delay_ms == 0 && header.ttl_ms == 0 && header.group.is_none();
-        let mark = (!is_plain).then(|| Mark {
-            hlc: header.hlc,
-            entered: kept.entered(),
-            delay_ms: header.delay_ms,
-            ttl_ms: header.ttl_ms,
-            group: header.group,
-        });
+        let mark = Mark::of(&kept);
         self.sizes.insert(place.1, bytes);
         if let Some(mark) = mark {
             self.marks.insert(place.1, mark);

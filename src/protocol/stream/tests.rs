@@ -400,13 +400,13 @@ fn f16_a_node_alone_remembers_no_life_of_which_nothing_is_left() {
             bench.commit(changes);
         }
         bench.restart(Boot(boot), 0);
-        let told: Vec<Lives> = bench.stream.lives(None).into_iter().collect();
+        let told: Vec<Lives> = vec![bench.stream.lives(None)];
         let closed = farewell(None, &ended(&told), &told);
         let op = StoreOp { closed, ..store_op(Vec::new()) };
         let (_, changes) = bench.stream.store(&op, BOUNDS, 0, true).unwrap();
         bench.commit(changes);
     }
     // Entries for the tenth boot and all after it, and one for those before.
-    assert_eq!(bench.stream.lives(None).unwrap()[&ME].first, Boot(10));
+    assert_eq!(bench.stream.lives(None)[&ME].first, Boot(10));
     assert!(bench.stream.has_ended_lives() && bench.stream.count() == 1);
 }

@@ -45,8 +45,7 @@ impl Maintenance {
         let repairer = &self.repairer;
         tokio::join!(
             repairer.run_all_comparisons(&roster),
-            repairer.run_renewals(),
-            repairer.run_scrubber(roster.enter("scrubber")),
+            repairer.run_refills(),
             self.run_rounds()
         );
     }
@@ -56,7 +55,7 @@ impl Maintenance {
         let replica = &self.replica;
         loop {
             self.repairer.rest().await;
-            self.repairer.resolve_doubts().await;
+            self.repairer.check_holes().await;
             let mut tidied = 0;
             // A new dispatcher finds here what the last one has left to drop or to bury.
             for cell in replica.in_need_of_upkeep() {

@@ -192,7 +192,7 @@ impl Operations {
             return true;
         }
         let ask = |peer| async move { self.learn_later_set(cell, peer).await.is_ok() };
-        self.repairer.ask_covering(stream, &cell.set_confirmed, Instant::now(), true, ask).await
+        self.repairer.ask_covering(stream, &cell.set_confirmed, Instant::now(), ask).await
     }
 
     async fn learn_later_set(

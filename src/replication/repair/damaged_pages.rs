@@ -2,43 +2,45 @@
 
 use super::Repairer;
 use crate::replica::damaged::mark;
-use crate::replica::scan::OF_STREAMS;
+use crate::replica::scan::holds_streams;
 use tertulia_base::seams::blocking;
-use tertulia_store::{LostRange, RowOp, WriteClass};
+use tertulia_store::{RowOp, WriteClass};
 
 impl Repairer {
     /// Rebuilds the tables if a damaged page was found. `tried` is the number of damaged pages at the last attempt:
     /// an attempt reads all tables, so it is repeated only for new damage.
     ///
-    /// Must not run beside [`Repairer::renew_damaged`], which could clear a mark before the rows are gone.
+    /// Must not run beside [`Repairer::refill_damaged`], which could clear a mark too early.
     pub(super) async fn rebuild_tables(&self, tried: &mut Option<usize>) {
         let pending = self.replica.store().pending_damage();
         if pending.is_none() || pending == *tried {
             return;
         }
         *tried = pending;
-        if let Err(obstacle) = self.try_rebuild().await {
-            tracing::error!(obstacle, "the tables have damaged pages: restart this node");
+        match self.try_rebuild().await {
+            Ok(true) => {}
+            Ok(false) => self.replica.damaged().request_restart(),
+            Err(obstacle) => {
+                tracing::error!(obstacle, "the tables have damaged pages: restart this node");
+            }
         }
     }
 
-    async fn try_rebuild(&self) -> Result<(), String> {
+    /// `false`: metadata is damaged, which only a start repairs.
+    async fn try_rebuild(&self) -> Result<bool, String> {
         let (replica, catalog) = (&self.replica, self.replica.catalog());
         // Only a complete catalog names all streams that may have rows in a range.
         if catalog.is_partial() || catalog.damaged().iter().any(|key| catalog.get(key).is_none()) {
-            return Err("records are damaged too".to_owned());
+            return Ok(false);
         }
         let store = replica.store().clone();
-        let survey = blocking(&**replica.spawn(), move || store.survey()).await?;
-        let is_of_streams = |range: &LostRange| OF_STREAMS.iter().any(|table| range.is_in(*table));
-        if !survey.ranges.iter().all(is_of_streams) {
-            return Err("they hold metadata".to_owned());
-        }
+        // A survey fails if the directory of tables is damaged.
+        let survey = blocking(&**replica.spawn(), move || store.survey()).await.ok();
+        let Some(survey) = survey.filter(|it| it.ranges.iter().all(holds_streams)) else {
+            return Ok(false);
+        };
         let mut streams = catalog.streams();
         streams.retain(|stream| survey.ranges.iter().any(|range| range.overlaps(&stream.0)));
-        if streams.iter().any(|stream| replica.is_only_copy(*stream)) {
-            return Err("they may hold the only copy of a queue or topic".to_owned());
-        }
         for stream in &streams {
             replica.note_damaged(*stream, &"it may have rows in a damaged page");
         }
@@ -48,6 +50,6 @@ impl Repairer {
         let marked = store.submit(admission.map_err(|error| error.to_string())?, marks);
         marked.await.map_err(|error| error.to_string())?;
         // If more damaged pages have turned up, the next attempt covers them.
-        store.rebuild(survey).await.map(drop).map_err(|error| error.to_string())
+        store.rebuild(survey).await.map(|_| true).map_err(|error| error.to_string())
     }
 }

@@ -70,7 +70,7 @@ impl Repairer {
     /// # Errors
     /// The obstacle, as a text for operators.
     async fn keep_numbered(&self, stream: Generation) -> Result<bool, &'static str> {
-        let replica = &self.replica;
+        let (replica, _exclusive) = (&self.replica, self.rewriting.lock().await);
         let is_queue = replica.bounds(stream).is_some_and(|(kind, _)| kind == StreamKind::Queue);
         if !is_queue || replica.is_half_removed(stream) {
             return Ok(false);
@@ -96,7 +96,7 @@ impl Repairer {
     /// # Errors
     /// The obstacle, as a text for operators.
     pub(crate) async fn clear(&self, stream: Generation) -> Result<(), &'static str> {
-        let replica = &self.replica;
+        let (replica, _exclusive) = (&self.replica, self.rewriting.lock().await);
         replica.loaded.keep_drawn(stream);
         self.remove_rows(stream, true).await?;
         replica.reload(stream).await.map_err(|_| "its rows cannot be read")

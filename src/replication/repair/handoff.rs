@@ -74,7 +74,7 @@ impl Repairer {
 
     /// Whether no damage is known in this node's copy of a stream.
     fn is_whole_here(&self, stream: Generation) -> bool {
-        let is_whole = |state: &mut Stream| state.doubted().is_empty() && state.count_holes() == 0;
+        let is_whole = |state: &mut Stream| state.count_holes() == 0;
         !self.replica.damaged().has(stream)
             && self.replica.loaded_cell(stream).is_none_or(|cell| cell.decide(is_whole))
     }
@@ -89,8 +89,12 @@ impl Repairer {
         stream: &StreamRef,
         from: NodeId,
     ) -> Result<PeerCopy, RepairError> {
-        let copy = self.take_in_from(stream, from, false).await?;
         let cell = self.replica.cell(stream.generation).await?;
+        let (copy, is_same_set) = self.take_in_from(stream, from, false).await?;
+        if !is_same_set {
+            // Its settlements could not be compared [R36]. Repair brings it the newer set soon.
+            return Err(RepairError::NoAnswer);
+        }
         for reader in cell.decide(|state| state.readers()) {
             self.take_over_leases(&cell, from, reader).await?;
         }

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError};
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::stream::Summary;
+use tertulia_protocol::stream::{SetMark, Summary};
 use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
@@ -41,6 +41,7 @@ impl Drop for Claim {
 struct Missing {
     messages: DotSet,
     buckets: Vec<u8>,
+    is_same_set: bool,
 }
 
 /// The state of the copy that a replica has caught up with.
@@ -48,8 +49,8 @@ struct Missing {
 pub enum PeerCopy {
     /// The peer knows of every message that it has stored.
     Whole,
-    /// The peer may have lost messages, so a message that it did not give may still exist [R13].
-    Suspect,
+    /// The peer has holes that this replica lacks too: other replicas may still have these messages [R13].
+    Partial,
 }
 
 impl Repairer {
@@ -74,25 +75,19 @@ impl Repairer {
         self.take_in_from(stream, peer, true).await.map(drop)
     }
 
-    /// Takes in what a peer knows, and returns how far the peer can be relied on.
+    /// Takes in what a peer knows. Returns the state of its copy, and whether it has the same subscription set:
+    /// otherwise its settlements were not taken in.
     pub(super) async fn take_in_from(
         &self,
         stream: &StreamRef,
         peer: NodeId,
         is_calm: bool,
-    ) -> Result<PeerCopy, RepairError> {
+    ) -> Result<(PeerCopy, bool), RepairError> {
         let replica = &self.replica;
         let generation = stream.generation;
         let cell = replica.cell(generation).await?;
         let mut theirs = self.summary_from(peer, generation).await?;
-        let own = cell.decide(|state| state.set().mark());
-        if theirs.set.0 > own.0 {
-            self.learn_set(&cell, peer).await?;
-        } else if theirs.set.0 == own.0 && theirs.set != own {
-            let version = own.0;
-            tracing::error!(%peer, stream = %generation, version, "two sets under one version");
-            metrics::counter!("tertulia_set_clashes_total").increment(1);
-        }
+        self.compare_sets(&cell, peer, theirs.set).await?;
         let size = (WriteClass::Reserve, 16 * ROW_BYTES);
         let lacking = replica
             .take_in(&cell, size, |state, now_ms| {
@@ -103,7 +98,8 @@ impl Repairer {
                 let told: BTreeSet<u8> = own.keys().chain(theirs.keyed.keys()).copied().collect();
                 let differs = |bucket: &u8| own.get(bucket) != theirs.keyed.get(bucket);
                 let buckets = told.into_iter().filter(differs).collect();
-                (Missing { messages: state.lacks(&theirs), buckets }, changes)
+                let is_same_set = theirs.set == state.set().mark();
+                (Missing { messages: state.lacks(&theirs), buckets, is_same_set }, changes)
             })
             .await?;
         let has_pulled = !(lacking.messages.is_empty() && lacking.buckets.is_empty());
@@ -139,7 +135,25 @@ impl Repairer {
             theirs = self.summary_from(peer, generation).await?;
         }
         let has_all = cell.decide(|state| theirs.holes.iter().all(|dot| state.is_known(dot)));
-        Ok(if has_all && !theirs.is_suspect { PeerCopy::Whole } else { PeerCopy::Suspect })
+        Ok((if has_all { PeerCopy::Whole } else { PeerCopy::Partial }, lacking.is_same_set))
+    }
+
+    /// Takes over a peer's subscription set if it is newer.
+    async fn compare_sets(
+        &self,
+        cell: &Arc<StreamCell>,
+        peer: NodeId,
+        theirs: SetMark,
+    ) -> Result<(), RepairError> {
+        let own = cell.decide(|state| state.set().mark());
+        if theirs.0 > own.0 {
+            self.learn_set(cell, peer).await?;
+        } else if theirs.0 == own.0 && theirs != own {
+            let version = own.0;
+            tracing::error!(%peer, stream = %cell.generation, version, "two sets under one version");
+            metrics::counter!("tertulia_set_clashes_total").increment(1);
+        }
+        Ok(())
     }
 
     async fn summary_from(&self, peer: NodeId, stream: Generation) -> Result<Summary, RepairError> {

@@ -155,8 +155,8 @@ impl Repairer {
     }
 
     /// Compares a stream with a read quorum of its replicas, so that no message that a majority has can be
-    /// missed. A replica that cannot tell which messages it lost does not count for the quorum, not even this
-    /// node's own [R13]; but if all peers have answered, there is nothing more to find.
+    /// missed. A replica with holes that this one cannot fill does not count for the quorum [R13]; but
+    /// if all peers have answered, there is nothing more to find.
     ///
     /// Returns whether it succeeded.
     pub(crate) async fn confirm(&self, stream: &StreamRef, began: Instant) -> bool {
@@ -168,10 +168,10 @@ impl Repairer {
         let ask = |peer| async move {
             let copy = self.take_in_from(stream, peer, false).await;
             failed.fetch_or(copy.is_err(), Ordering::Relaxed);
-            copy == Ok(PeerCopy::Whole)
+            matches!(copy, Ok((PeerCopy::Whole, _)))
         };
-        let counts_itself = cell.decide(|state| state.doubted().is_empty());
-        self.ask_covering(stream, &cell.confirmed, began, counts_itself, ask).await
+
+        self.ask_covering(stream, &cell.confirmed, began, ask).await
             || !failed.load(Ordering::Relaxed)
     }
 
@@ -194,15 +194,15 @@ impl Repairer {
         answers.into_iter().collect()
     }
 
-    /// Asks the other replicas until those that answered are a read quorum, with this node if it
-    /// `counts_itself`: no majority is without one of them. One round serves all callers that waited when it
+    /// Asks the other replicas until those that answered are a read quorum, with this node:
+    /// no majority is without one of them. One round serves all callers that waited when it
     /// began; `last` has that time.
     pub(crate) async fn ask_covering<F: Future<Output = bool> + Send>(
         &self,
         stream: &StreamRef,
         last: &Mutex<Option<Instant>>,
         began: Instant,
-        counts_itself: bool,
+
         ask: impl Fn(NodeId) -> F + Sync,
     ) -> bool {
         let mut last = last.lock().await;
@@ -214,7 +214,7 @@ impl Repairer {
         let ask = &ask;
         let mut asked: FuturesUnordered<_> =
             others.map(|peer| async move { (peer, ask(peer).await) }).collect();
-        let mut voters: BTreeSet<NodeId> = counts_itself.then_some(me).into_iter().collect();
+        let mut voters = BTreeSet::from([me]);
         while !covers(&stream.view, &voters) {
             match asked.next().await {
                 Some((peer, true)) => _ = voters.insert(peer),

@@ -2,66 +2,114 @@
 
 use super::Repairer;
 use super::{RepairAnswer, RepairError, RepairRequest};
-use crate::replica::scan;
+use crate::replica::{Replica, scan};
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::seams::blocking;
+use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::ReplicaRefusal;
 use tertulia_protocol::stream::Place;
 
 /// Messages read in one go.
 const STRIDE: usize = 256;
 
-/// The result of reading up to [`STRIDE`] messages.
+/// The result of verifying up to [`STRIDE`] messages.
 pub(super) struct Stride {
-    /// The messages that could not be read. Some may have been settled meanwhile.
-    pub(super) damaged: Vec<Place>,
+    /// The messages that could not be read, and are holes now.
+    holes: DotSet,
     /// Bytes of the others.
     pub(super) bytes: u64,
     /// The place after which the next stride begins; `None`: this was the last one.
     pub(super) next: Option<Place>,
 }
 
+impl Replica {
+    /// Reads the next messages of a stream. Damaged ones become holes, which repair pulls from another replica.
+    pub(super) async fn verify_stride(
+        &self,
+        stream: Generation,
+        after: Option<Place>,
+    ) -> Result<Stride, ReplicaRefusal> {
+        let store = self.store().clone();
+        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
+        let read = move || {
+            let (places, next) =
+                scan::places(&store, stream, SubscriptionId::QUEUE, after, STRIDE)?;
+            let (mut unread, mut bytes) = (Vec::new(), 0);
+            for place in places {
+                match scan::message(&store, stream, place) {
+                    Ok(Some(kept)) => bytes += kept.envelope.sealed.len() as u64,
+                    _ => unread.push(place),
+                }
+            }
+            Ok::<_, scan::LoadError>((unread, bytes, next))
+        };
+        let read = blocking(&**self.spawn(), read).await;
+        let (unread, bytes, next) = read.map_err(|error| self.note_unread(stream, &error))?;
+        let mut holes = DotSet::new();
+        for place in unread {
+            let cell = self.cell(stream).await?;
+            // The message may only have been settled meanwhile.
+            self.note_hole(&cell, place);
+            if cell.decide(|state| state.is_hole(place)) {
+                holes.insert(place.1);
+            }
+        }
+        Ok(Stride { holes, bytes, next })
+    }
+
+    /// Responds to [`RepairRequest::ReadBack`].
+    pub(super) async fn read_back_part(
+        &self,
+        stream: Generation,
+        after: Option<Place>,
+    ) -> Result<RepairAnswer, ReplicaRefusal> {
+        self.check_sound(stream)?;
+        let Stride { holes, next, .. } = self.verify_stride(stream, after).await?;
+        Ok(RepairAnswer::ReadBack(holes, next))
+    }
+}
+
 impl Repairer {
-    /// Reads every message of a stream, and notes damaged ones as holes, which repair pulls from another
-    /// replica. Returns how many holes there are. Takes as long as reading the disk does.
+    /// Reads every message of a stream, and returns how many holes there are. Takes as long as reading the disk does.
     ///
     /// # Errors
     /// [`ReplicaRefusal`], when the stream is gone or cannot be read.
     pub async fn scrub(&self, stream: Generation) -> Result<usize, ReplicaRefusal> {
-        let replica = &self.replica;
-        let (cell, mut after) = (replica.cell(stream).await?, None);
+        let (cell, mut after) = (self.replica.cell(stream).await?, None);
         loop {
-            let Stride { damaged, next, .. } = self.read_stride(stream, after).await?;
-            damaged.into_iter().for_each(|place| replica.note_hole(&cell, place));
-            after = next;
+            after = self.replica.verify_stride(stream, after).await?.next;
             if after.is_none() {
                 return Ok(cell.decide(|state| state.count_holes()));
             }
         }
     }
 
-    /// Reads the next messages of a stream.
-    pub(super) async fn read_stride(
+    /// Has another replica read all its messages of a stream. Returns whether it has every one intact that this
+    /// replica could give it; repair fills its holes meanwhile.
+    ///
+    /// # Errors
+    /// [`RepairError`].
+    pub async fn read_back_at(
         &self,
         stream: Generation,
-        after: Option<Place>,
-    ) -> Result<Stride, ReplicaRefusal> {
-        let (replica, store) = (&self.replica, self.replica.store().clone());
-        store.barrier().await.map_err(|_| ReplicaRefusal::Stopping)?;
-        let read = move || {
-            let (places, next) =
-                scan::places(&store, stream, SubscriptionId::QUEUE, after, STRIDE)?;
-            let mut stride = Stride { damaged: Vec::new(), bytes: 0, next };
-            for place in places {
-                match scan::message(&store, stream, place) {
-                    Ok(Some(kept)) => stride.bytes += kept.envelope.sealed.len() as u64,
-                    _ => stride.damaged.push(place),
-                }
+        peer: NodeId,
+    ) -> Result<bool, RepairError> {
+        let (mut damaged, mut after) = (DotSet::new(), None);
+        loop {
+            let request = RepairRequest::ReadBack(stream, after);
+            let RepairAnswer::ReadBack(holes, next) = self.ask_repair(peer, request).await? else {
+                return Err(RepairError::NoAnswer);
+            };
+            damaged.merge(&holes);
+            after = next;
+            if after.is_none() {
+                break;
             }
-            Ok::<_, scan::LoadError>(stride)
-        };
-        let read = blocking(&**replica.spawn(), read).await;
-        read.map_err(|error| replica.note_unread(stream, &error))
+        }
+        Ok(self.replica.cell(stream).await?.decide(|state| {
+            damaged.subtract(&state.holes());
+            !damaged.iter().any(|dot| state.is_present(dot))
+        }))
     }
 
     /// Reads all rows and messages of a stream from the disk, so that damage is known before other copies are given

@@ -1,65 +1,127 @@
-//! The background scrubber: reads every stream on this node slowly, so that damage is repaired while the other copies
+//! The background scrubber: reads everything on this node slowly, so that damage is repaired while the other copies
 //! are still good. It loads a stream into memory only if one of its messages is damaged.
 
 use super::Repairer;
+use std::ops::Bound;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::Generation;
 use tertulia_base::roster::Worker;
+use tertulia_base::seams::blocking;
 use tertulia_protocol::op::ReplicaRefusal;
+use tertulia_store::{RowOp, Table, WriteClass};
 
-/// From the start of the node to the first pass. A start has enough to read.
-const FIRST_PASS_DELAY: Duration = Duration::from_secs(3_600);
-/// From the end of a pass to the next one.
-const PASS_PERIOD: Duration = Duration::from_secs(24 * 3_600);
-/// The rate at which payloads are read, at most.
-const BYTES_PER_SECOND: u64 = 8 << 20;
+/// No pass begins earlier after a start, which has enough to read, unless the interval is shorter.
+const START_DELAY: Duration = Duration::from_secs(60);
 /// Added to the pause after each read, so that small messages and empty queues are limited too.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// Rows of metadata read at a time.
+const ROWS_PER_READ: usize = 256;
+/// The row of [`Table::Node`] with the end of the last pass: Unix time in ms, eight bytes, little endian.
+const LAST_PASS_KEY: &[u8] = b"scrubbed";
+
+/// The settings `store.scrub_…`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScrubSettings {
+    /// `store.scrub_interval_seconds`: from the end of a pass to the next one.
+    pub interval: Duration,
+    /// `store.scrub_bytes_per_second`: the highest rate at which data is read. Never 0.
+    pub bytes_per_second: u64,
+}
+
+impl Default for ScrubSettings {
+    fn default() -> Self {
+        Self { interval: Duration::from_secs(24 * 3_600), bytes_per_second: 8 << 20 }
+    }
+}
+
+impl ScrubSettings {
+    async fn pause_after(&self, bytes: u64) {
+        tokio::time::sleep(
+            MIN_PAUSE + Duration::from_millis(bytes * 1_000 / self.bytes_per_second),
+        )
+        .await;
+    }
+}
 
 impl Repairer {
-    /// Worker: scrubs all streams once a day. Runs for ever.
-    pub(crate) async fn run_scrubber(&self, worker: Worker) {
-        tokio::time::sleep(FIRST_PASS_DELAY).await;
+    /// Worker: runs a pass after every interval, which goes on across restarts. Runs for ever.
+    pub async fn run_scrubber(&self, settings: ScrubSettings, worker: Worker) {
+        let store = self.replica.store().clone();
+        let row = blocking(&**self.replica.spawn(), move || store.get(Table::Node, LAST_PASS_KEY));
+        let row = row.await.ok().flatten();
+        let last_ms = row.and_then(|it| it.bytes[..].try_into().ok()).map_or(0, u64::from_le_bytes);
+        self.replica.damaged().set_last_scrub(last_ms);
+        let age = Duration::from_millis(self.coordinator.clock().wall_ms().saturating_sub(last_ms));
+        let due_in = settings.interval.saturating_sub(age);
+        tokio::time::sleep(due_in.max(START_DELAY.min(settings.interval))).await;
         loop {
             worker.begins();
-            let skipped = self.scrub_all().await;
+            let skipped = self.scrub_all(settings).await;
             let error =
                 (skipped > 0).then(|| format!("{skipped} queues and topics could not be read"));
             worker.rests(skipped, error);
-            tokio::time::sleep(PASS_PERIOD).await;
+            tokio::time::sleep(settings.interval).await;
         }
     }
 
-    /// One pass over all streams that this node replicates. Returns how many of them could not be read.
-    pub async fn scrub_all(&self) -> usize {
+    /// One pass over the metadata and all streams that this node replicates. Returns how many streams could not be
+    /// read; their repair reads them.
+    pub async fn scrub_all(&self, settings: ScrubSettings) -> usize {
         let replica = &self.replica;
         let mut streams = replica.catalog().streams();
         streams.retain(|stream| replica.check_replica(*stream).is_ok());
+        replica.damaged().set_scrub_remaining(streams.len());
+        for table in [Table::Node, Table::Records, Table::Acceptors] {
+            self.scrub_table(table, settings).await;
+        }
         let mut skipped = 0;
         while let Some(stream) = streams.pop() {
             // Other errors mean that the stream was deleted or moved meanwhile.
-            skipped += usize::from(self.scrub_slowly(stream).await == Err(ReplicaRefusal::Damaged));
-            metrics::gauge!("tertulia_scrub_remaining_streams").set(streams.len() as f64);
+            let scrubbed = self.scrub_slowly(stream, settings).await;
+            skipped += usize::from(scrubbed == Err(ReplicaRefusal::Damaged));
+            replica.damaged().set_scrub_remaining(streams.len());
         }
-        let now_seconds = self.coordinator.clock().wall_ms() / 1_000;
-        metrics::gauge!("tertulia_scrub_last_pass_timestamp_seconds").set(now_seconds as f64);
+        let now_ms = self.coordinator.clock().wall_ms();
+        replica.damaged().set_last_scrub(now_ms);
+        let (key, bytes) = (LAST_PASS_KEY.to_vec(), now_ms.to_le_bytes().to_vec());
+        let row = RowOp::Put { table: Table::Node, key, tag: 1, bytes };
+        // Without this row, the next start only scrubs earlier than necessary.
+        if let Ok(admission) = replica.store().admit(WriteClass::Reserve, row.bytes()) {
+            drop(replica.store().note(admission, vec![row]));
+        }
         skipped
     }
 
-    async fn scrub_slowly(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
+    /// Reading is enough: the store reports a damaged row, and has the table of a damaged page rebuilt.
+    async fn scrub_table(&self, table: Table, settings: ScrubSettings) {
+        let mut from = Bound::<Vec<u8>>::Unbounded;
+        loop {
+            let store = self.replica.store().clone();
+            let read = move || {
+                store.keys(table, from.as_ref().map(Vec::as_slice), Bound::Unbounded, ROWS_PER_READ)
+            };
+            let keys = blocking(&**self.replica.spawn(), read).await.unwrap_or_default();
+            let Some((last, _)) = keys.last() else { return };
+            from = Bound::Excluded(last.clone());
+            settings
+                .pause_after(keys.iter().filter_map(|(_, size)| *size).sum::<usize>() as u64)
+                .await;
+        }
+    }
+
+    async fn scrub_slowly(
+        &self,
+        stream: Generation,
+        settings: ScrubSettings,
+    ) -> Result<(), ReplicaRefusal> {
         let (replica, mut after) = (&self.replica, None);
         replica.check_sound(stream)?;
         replica.read(stream).await?;
         loop {
-            let stride = self.read_stride(stream, after).await?;
+            let stride = replica.verify_stride(stream, after).await?;
             replica.check_sound(stream)?;
-            if !stride.damaged.is_empty() {
-                let cell = replica.cell(stream).await?;
-                stride.damaged.into_iter().for_each(|place| replica.note_hole(&cell, place));
-            }
-            let pause = Duration::from_millis(stride.bytes * 1_000 / BYTES_PER_SECOND);
-            tokio::time::sleep(MIN_PAUSE + pause).await;
+            settings.pause_after(stride.bytes).await;
             after = stride.next;
             if after.is_none() {
                 return Ok(());

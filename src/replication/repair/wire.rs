@@ -58,6 +58,8 @@ pub enum RepairRequest {
     HaveLeft(Generation, SubscriptionId, Vec<Dot>),
     /// What do you know of these streams, as far as nothing is open in them?
     Idle(Vec<Generation>),
+    /// Verify your next messages on disk, after this place.
+    ReadBack(Generation, Option<Place>),
 }
 
 /// The answer to a [`RepairRequest`].
@@ -96,6 +98,8 @@ pub enum RepairAnswer {
     Slots(Vec<(Placed, Digests)>),
     /// What is known, stream by stream; `None`: there is more to tell, or it cannot be told.
     Idle(Vec<Option<Idle>>),
+    /// The damaged messages among those read, and after which place to go on; none: there are no more.
+    ReadBack(DotSet, Option<Place>),
 }
 
 /// Asks another replica, within a deadline.

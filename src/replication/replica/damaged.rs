@@ -1,19 +1,20 @@
 //! Streams whose rows on this node's disk cannot be read.
 //!
 //! A replica has to remember which leases it has granted, and what is settled. One that has lost a part of
-//! that neither votes on the stream nor answers questions about it, as if it were down [R8]. It removes
-//! the rest, copies the stream from the other replicas, and takes part again. Where the others lack it, an
-//! operator has to decide.
+//! that neither votes on the stream nor answers questions about it, as if it were down [R8]. It keeps what
+//! is intact, pulls the rest from the other replicas, and takes part again (`repair::refill`).
 
 use super::Replica;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_base::clock::Clock;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::membership::Ailments;
 use tertulia_store::{ReadError, RowOp, Store, Table, WriteClass};
+use tokio_util::sync::CancellationToken;
 
 /// Prefix of the keys in [`Table::Node`] that name streams which are being copied anew. The stream's
 /// generation follows.
@@ -30,8 +31,8 @@ const STREAMS_MAX: usize = 1 << 20;
 pub(crate) enum Stage {
     /// Its rows are as they were found.
     Unreadable,
-    /// Its rows are removed, since that time (boottime, ms).
-    Removed(u64),
+    /// Its intact rows are consistent again, since that time (boottime, ms).
+    Salvaged(u64),
 }
 
 /// The streams that are damaged here. Bounded by the streams there are.
@@ -42,6 +43,14 @@ pub struct Damaged {
     count: AtomicUsize,
     /// How many other streams this node has to copy after a change of the layout, as operators see it.
     to_copy: AtomicU64,
+    /// Whether the only copy of a stream has lost rows since the node started.
+    has_lost: AtomicBool,
+    /// Streams that the scrubber's current pass has not read yet.
+    scrub_remaining: AtomicU64,
+    /// The end of the scrubber's last pass, Unix time in ms; 0: there was none.
+    last_scrub_ms: AtomicU64,
+    /// Cancelled when there is damage that only a start repairs.
+    restart: CancellationToken,
 }
 
 fn key_of(stream: Generation) -> Vec<u8> {
@@ -55,8 +64,8 @@ pub(crate) fn mark(stream: Generation) -> RowOp {
 }
 
 impl Damaged {
-    /// Finds the streams that were being removed or copied when the node ended. Their rows are removed
-    /// once more.
+    /// Finds the streams that were being removed or copied when the node ended. Their repair
+    /// starts over.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -68,7 +77,7 @@ impl Damaged {
         let streams: BTreeMap<Generation, Stage> =
             streams.map(|stream| (stream, Stage::Unreadable)).collect();
         let count = AtomicUsize::new(streams.len());
-        Ok(Arc::new(Self { streams: Mutex::new(streams), count, to_copy: AtomicU64::new(0) }))
+        Ok(Arc::new(Self { streams: Mutex::new(streams), count, ..Self::default() }))
     }
 
     /// Notes streams that lost rows while the store was opened. Returns the writes that make this durable.
@@ -94,7 +103,10 @@ impl Damaged {
         Ailments {
             is_disk_full: disk.is_full(),
             is_disk_low: disk.is_low(),
-            had_damaged_metadata: disk.had_damaged_metadata(),
+            had_damaged_metadata: disk.had_damaged_metadata()
+                || self.has_lost.load(Ordering::Relaxed),
+            scrub_remaining: self.scrub_remaining.load(Ordering::Relaxed),
+            last_scrub_ms: self.last_scrub_ms.load(Ordering::Relaxed),
             damaged_streams: self.len() as u64,
             streams_to_copy: self.to_copy.load(Ordering::Relaxed),
             ..Ailments::default()
@@ -104,6 +116,28 @@ impl Damaged {
     /// Sets how many streams this node still has to copy.
     pub fn tell_to_copy(&self, count: usize) {
         self.to_copy.store(count as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_scrub_remaining(&self, streams: usize) {
+        self.scrub_remaining.store(streams as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_last_scrub(&self, wall_ms: u64) {
+        self.last_scrub_ms.store(wall_ms, Ordering::Relaxed);
+    }
+
+    /// Keeps a loss that cannot be repaired in the node's health, until it restarts.
+    pub(crate) fn report_loss(&self) {
+        self.has_lost.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn request_restart(&self) {
+        self.restart.cancel();
+    }
+
+    /// Returns when the node has found damage that only a start repairs.
+    pub async fn restart_requested(&self) {
+        self.restart.cancelled().await;
     }
 
     /// The damaged streams.
@@ -141,14 +175,16 @@ impl Damaged {
         self.change(|streams| streams.insert(stream, Stage::Unreadable)) != Some(Stage::Unreadable)
     }
 
-    pub(crate) fn put(&self, stream: Generation, stage: Option<Stage>) {
-        self.change(|streams| match stage {
-            Some(stage) => drop(streams.insert(stream, stage)),
-            None => drop(streams.remove(&stream)),
-        });
+    /// Notes that a stream's rows can be loaded again. It still does not vote.
+    pub(crate) fn mark_salvaged(&self, stream: Generation, clock: &dyn Clock) {
+        self.change(|streams| streams.insert(stream, Stage::Salvaged(clock.boottime_ms())));
     }
 
-    /// Notes that a stream is copied; `false`: a read has failed since its rows were removed, so it stays damaged.
+    pub(crate) fn forget(&self, stream: Generation) {
+        self.change(|streams| streams.remove(&stream));
+    }
+
+    /// Notes that a stream is copied; `false`: a read has failed since it was salvaged, so it stays damaged.
     pub(crate) fn finish(&self, stream: Generation) -> bool {
         self.change(|streams| {
             let is_copied = streams.get(&stream) != Some(&Stage::Unreadable);

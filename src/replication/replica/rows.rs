@@ -233,12 +233,14 @@ pub fn whole_of_reader(stream: Generation, reader: SubscriptionId) -> (Vec<u8>, 
     (first, end)
 }
 
-fn put(table: Table, key: Vec<u8>, row: &impl Serialize) -> RowOp {
+/// The write of a row.
+pub fn put(table: Table, key: Vec<u8>, row: &impl Serialize) -> RowOp {
     let bytes = encode(row, SMALL_ROW_BYTES);
     RowOp::Put { table, key, tag: TAG, bytes }
 }
 
-fn delete(table: Table, key: Vec<u8>) -> RowOp {
+/// The removal of a row.
+pub fn delete(table: Table, key: Vec<u8>) -> RowOp {
     RowOp::Delete { table, key }
 }
 

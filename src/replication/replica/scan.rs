@@ -1,8 +1,8 @@
 //! Reading streams from the disk. Blocking: callers run it where that is allowed.
 
 use super::rows::{
-    TAG, is_short_lived, marked_dot, message_key, open_key, open_of, place_of, reader_of,
-    reason_key, reason_of, set_key, sized_name, whole, whole_of_reader,
+    is_short_lived, marked_dot, message_key, open_key, open_of, place_of, reader_of, reason_key,
+    reason_of, set_key, sized_name, whole, whole_of_reader,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -14,9 +14,9 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::Kept;
 use tertulia_protocol::stream::{
-    Identity, Loaded, Mark, Place, ReaderMeta, Sizes, StreamKind, StreamMeta,
+    Identity, Loaded, Mark, Place, ReaderMeta, StreamKind, StreamMeta,
 };
-use tertulia_store::{ReadError, Row, RowOp, Store, StoreClosed, Table};
+use tertulia_store::{LostRange, ReadError, Row, RowOp, Store, StoreClosed, Table};
 
 /// Rows read in one go.
 const CHUNK: usize = 1_024;
@@ -46,33 +46,24 @@ fn decode<T: DeserializeOwned>(table: Table, row: &Row) -> Result<T, LoadError> 
     postcard::from_bytes(&row.bytes).map_err(|_| LoadError::Damaged(table))
 }
 
-/// Calls `each` with every row of a stream in a table; damaged rows come without a value.
+/// Calls `each` with every row of a stream in a table. Fails if one of them is damaged.
 fn walk(
     store: &Store,
     table: Table,
     stream: Generation,
-    mut each: impl FnMut(&[u8], Option<&Row>) -> Result<(), LoadError>,
+    mut each: impl FnMut(&[u8], &Row) -> Result<(), LoadError>,
 ) -> Result<(), LoadError> {
     let (first, last) = whole(stream);
     let mut from = Bound::Included(first);
     loop {
         let as_slice = from.as_ref().map(Vec::as_slice);
         let rows = store.scan(table, as_slice, Bound::Included(&last), CHUNK)?;
-        let mut sound = 0;
+        let is_last = rows.len() < CHUNK;
         for (key, row) in rows {
-            match row {
-                Ok(row) => {
-                    sound += 1;
-                    each(&key, Some(&row))?;
-                    from = Bound::Excluded(key);
-                }
-                Err(_) if key.starts_with(&stream.0) => each(&key, None)?,
-                // The row belongs to a neighbor: the store verifies keys, and a damaged one fails the scan.
-                Err(_) => {}
-            }
+            each(&key, &row.map_err(|_| LoadError::Damaged(table))?)?;
+            from = Bound::Excluded(key);
         }
-        // Only sound rows count against the limit.
-        if sound < CHUNK {
+        if is_last {
             return Ok(());
         }
     }
@@ -81,11 +72,10 @@ fn walk(
 /// Everything that a stream's state in memory is made of.
 ///
 /// # Errors
-/// [`LoadError`]. A damaged message is no error: it is known to be there, so it is a hole.
+/// [`LoadError`]. Payloads are not needed: a damaged message becomes a hole when it is read.
 pub fn load(store: &Store, stream: Generation, kind: StreamKind) -> Result<Loaded, LoadError> {
     let mut loaded = Loaded::default();
     walk(store, Table::Streams, stream, |key, row| {
-        let row = row.ok_or(LoadError::Damaged(Table::Streams))?;
         if key.len() == 16 {
             loaded.meta = decode::<StreamMeta>(Table::Streams, row)?;
         } else if key == set_key(stream) {
@@ -98,7 +88,6 @@ pub fn load(store: &Store, stream: Generation, kind: StreamKind) -> Result<Loade
         Ok(())
     })?;
     walk(store, Table::Identities, stream, |key, row| {
-        let row = row.ok_or(LoadError::Damaged(Table::Identities))?;
         let id = key[16..].try_into().map_err(|_| LoadError::Damaged(Table::Identities))?;
         let identity = Identity::from_bytes(&row.bytes);
         let identity = identity.ok_or(LoadError::Damaged(Table::Identities))?;
@@ -106,7 +95,6 @@ pub fn load(store: &Store, stream: Generation, kind: StreamKind) -> Result<Loade
         Ok(())
     })?;
     walk(store, Table::Marks, stream, |key, row| {
-        let row = row.ok_or(LoadError::Damaged(Table::Marks))?;
         let dot = marked_dot(key).ok_or(LoadError::Damaged(Table::Marks))?;
         loaded.marks.push((dot, decode::<Mark>(Table::Marks, row)?));
         Ok(())
@@ -135,7 +123,6 @@ fn check_context(loaded: &Loaded) -> Result<(), LoadError> {
 
 fn load_leases(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result<(), LoadError> {
     walk(store, Table::Grants, stream, |key, row| {
-        let row = row.ok_or(LoadError::Damaged(Table::Grants))?;
         let reader = reader_of(key).ok_or(LoadError::Damaged(Table::Grants))?;
         let id = key[32..].try_into().map_err(|_| LoadError::Damaged(Table::Grants))?;
         let grant = (RequesterId(id), decode::<GrantRow>(Table::Grants, row)?);
@@ -143,7 +130,6 @@ fn load_leases(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result
         Ok(())
     })?;
     walk(store, Table::Attempts, stream, |key, row| {
-        let row = row.ok_or(LoadError::Damaged(Table::Attempts))?;
         if let Some((reader, dot)) = reason_of(key) {
             loaded.readers.entry(reader).or_default().reasons.push(dot);
             return Ok(());
@@ -155,41 +141,11 @@ fn load_leases(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result
     })
 }
 
-/// Whether a message of this name may be here.
-fn is_known(loaded: &Loaded, place: Place) -> bool {
-    let id = |(id, _): &(KeyedId, Identity)| *id;
-    match place.1 {
-        tertulia_protocol::crdt::dot::Dot::Keyed(key) => {
-            loaded.identities.binary_search_by_key(&key, id).is_ok()
-        }
-        dot => loaded.meta.context.contains(dot),
-    }
-}
-
-/// Loads the sizes of all messages. A damaged row does not tell which messages it was about: then the
-/// messages themselves are read [R8, R13].
 fn load_sizes(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result<(), LoadError> {
-    let (first, last) = whole(stream);
-    let mut from = Bound::Included(first);
-    loop {
-        let as_slice = from.as_ref().map(Vec::as_slice);
-        let rows = store.scan(Table::Sizes, as_slice, Bound::Included(&last), CHUNK)?;
-        let count = rows.len();
-        for (key, row) in rows {
-            let name = sized_name(&key).filter(|_| key.starts_with(&stream.0));
-            let read = |row: Row| name.is_some_and(|name| loaded.sizes.read_row(name, &row.bytes));
-            if !row.is_ok_and(read) {
-                tracing::error!(%stream, "a row of sizes is damaged: all messages are read [R13]");
-                metrics::counter!("tertulia_sizes_damaged_total").increment(1);
-                loaded.sizes = Sizes::default();
-                return load_sizes_of_messages(store, stream, loaded);
-            }
-            from = Bound::Excluded(key);
-        }
-        if count < CHUNK {
-            return Ok(());
-        }
-    }
+    walk(store, Table::Sizes, stream, |key, row| {
+        let is_read = sized_name(key).is_some_and(|name| loaded.sizes.read_row(name, &row.bytes));
+        is_read.then_some(()).ok_or(LoadError::Damaged(Table::Sizes))
+    })
 }
 
 /// Loads the first places of a queue. Payloads may be many times the memory, and stay on the disk.
@@ -200,52 +156,8 @@ fn load_head(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result<(
     Ok(())
 }
 
-/// Finds the sizes of all messages by reading the messages themselves.
-fn load_sizes_of_messages(
-    store: &Store,
-    stream: Generation,
-    loaded: &mut Loaded,
-) -> Result<(), LoadError> {
-    let (first, last) = whole(stream);
-    let mut from = Bound::Included(first);
-    loop {
-        let keys = store.keys(
-            Table::Messages,
-            from.as_ref().map(Vec::as_slice),
-            Bound::Included(&last),
-            CHUNK,
-        )?;
-        let mut sound = 0;
-        for (key, size) in keys {
-            let place = place_of(&key).filter(|_| key.starts_with(&stream.0));
-            match (place, size) {
-                (Some(place), Some(size)) => loaded.sizes.insert(place.1, size),
-                // Its name is known, so it is a hole: here, unsettled, and it will not open [R13].
-                (Some(place), None) if is_known(loaded, place) => {
-                    loaded.sizes.insert(place.1, 1);
-                    loaded.holes.insert(place);
-                }
-                (None, Some(_)) => return Err(LoadError::Damaged(Table::Messages)),
-                _ => {
-                    loaded.is_suspect = true;
-                    tracing::error!(%stream, "a damaged message does not tell its name [R13]");
-                }
-            }
-            if size.is_some() {
-                sound += 1;
-                from = Bound::Excluded(key);
-            }
-        }
-        // Only sound rows count against the limit.
-        if sound < CHUNK {
-            return Ok(());
-        }
-    }
-}
-
 fn load_open(store: &Store, stream: Generation, loaded: &mut Loaded) -> Result<(), LoadError> {
-    walk(store, Table::Open, stream, |key, row| {
-        row.ok_or(LoadError::Damaged(Table::Open))?;
+    walk(store, Table::Open, stream, |key, _| {
         let (reader, place) = open_of(key).ok_or(LoadError::Damaged(Table::Open))?;
         let reader = loaded.readers.entry(reader).or_default();
         reader.open.insert(place.1);
@@ -289,20 +201,9 @@ pub fn places(
     let named = |key: &[u8]| {
         if queue { place_of(key) } else { open_of(key).map(|(_, place)| place) }
     };
-    let own = |key: &[u8]| named(key).filter(|_| key.starts_with(&first));
-    let is_after = |place: &Place| after.is_none_or(|after| *place > after);
-    let mut places: Vec<Place> =
-        keys.iter().filter_map(|(key, _)| own(key)).filter(is_after).collect();
-    places.sort_unstable();
-    places.dedup();
-    let sound = || keys.iter().filter(|(_, size)| size.is_some());
-    if sound().count() < limit {
-        return Ok((places, None));
-    }
-    // A damaged key may lie anywhere: nothing is taken from beyond the last sound one.
-    let end = sound().filter_map(|(key, _)| named(key)).max();
-    places.retain(|place| end.is_some_and(|end| *place <= end));
-    Ok((places, end))
+    let places: Vec<Place> = keys.iter().filter_map(|(key, _)| named(key)).collect();
+    let next = places.last().copied().filter(|_| keys.len() >= limit);
+    Ok((places, next))
 }
 
 /// One message; `None` when its row is gone or damaged.
@@ -347,11 +248,10 @@ pub fn reason(
     }
 }
 
-/// The write after which a stream's sizes are no longer trusted: it is loaded from the messages that are left.
+/// Whether a lost range is in a table with rows of streams.
 #[must_use]
-pub fn distrust_sizes(stream: Generation) -> RowOp {
-    // No row of sizes has this key, so `load_sizes` takes it for a damaged one.
-    RowOp::Put { table: Table::Sizes, key: stream.0.to_vec(), tag: TAG, bytes: Vec::new() }
+pub fn holds_streams(range: &LostRange) -> bool {
+    OF_STREAMS.iter().any(|table| range.is_in(*table))
 }
 
 /// The tables with rows of streams, in the order of deletion: the stream's own rows go last.
@@ -392,9 +292,7 @@ pub fn deletions(store: &Store, stream: Generation, limit: usize) -> Result<Vec<
             break;
         }
         let keys = store.keys(table, Bound::Included(&first), Bound::Included(&last), room)?;
-        // Damaged rows next to the range are found too; they belong to another stream.
-        let own = keys.into_iter().map(|(key, _)| key).filter(|key| key.starts_with(&stream.0));
-        ops.extend(own.map(|key| RowOp::Delete { table, key }));
+        ops.extend(keys.into_iter().map(|(key, _)| RowOp::Delete { table, key }));
     }
     Ok(ops)
 }
@@ -416,7 +314,6 @@ pub fn short_lived(
 ) -> Result<(Vec<RowOp>, Option<Walked>), LoadError> {
     if (at, &after) == (0, &None) {
         walk(store, Table::Streams, stream, |key, row| {
-            let row = row.ok_or(LoadError::Damaged(Table::Streams))?;
             let is_reader = key.len() > 16 && key != set_key(stream);
             match is_reader && decode::<ReaderMeta>(Table::Streams, row)?.purged.keyed().count() > 0
             {
@@ -460,9 +357,7 @@ pub fn streams(
             Bound::Unbounded,
             CHUNK,
         )?;
-        // Goes on after a sound key: after a damaged one the same rows would be found for ever.
-        let sound = || rows.iter().filter(|(_, row)| row.is_ok());
-        let next = sound().last().filter(|_| sound().count() >= CHUNK).map(|(key, _)| key.clone());
+        let next = rows.last().filter(|_| rows.len() >= CHUNK).map(|(key, _)| key.clone());
         let read = |(key, row): (Vec<u8>, Result<Row, _>)| {
             // Rows with longer keys are of readers and sets.
             let generation = Generation(key.try_into().ok()?);
@@ -484,10 +379,11 @@ pub fn streams(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::replica::rows::sizes_key;
+    use crate::replica::rows::{TAG, sizes_key};
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{Boot, NodeId};
     use tertulia_protocol::crdt::dot::Dot;
+    use tertulia_protocol::stream::Sizes;
     use tertulia_store::{FileDisk, WriteClass, scratch, scratch_at};
 
     const STREAM: Generation = Generation([7; 16]);
@@ -525,8 +421,8 @@ mod tests {
         assert_eq!((reader.head.len(), reader.read_to), (HEAD, reader.head.last().copied()));
         let key = sizes_key(STREAM, Sizes::row_of(dot(300)));
         write(&store, vec![put(Table::Sizes, key, vec![1, 2, 3])]).await;
-        let again = load(&store, STREAM, StreamKind::Queue).unwrap();
-        assert_eq!(format!("{:?}", again.sizes), format!("{sizes:?}"));
+        let again = load(&store, STREAM, StreamKind::Queue);
+        assert!(matches!(again, Err(LoadError::Damaged(Table::Sizes))));
     }
 
     const BODY: &[u8] = b"what is in a message";

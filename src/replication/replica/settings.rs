@@ -5,9 +5,9 @@ use tertulia_base::limits;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::lease::Rules;
-use tertulia_protocol::record::{Ending, RecordState, Value};
+use tertulia_protocol::record::{Ending, Kind, RecordKey, RecordState, Value};
 use tertulia_protocol::settings::{Ordering, QueueConfig, SubscriptionConfig, TopicConfig};
-use tertulia_protocol::stream::{Bounds, StreamKind};
+use tertulia_protocol::stream::{Bounds, StreamKind, SubscriptionSet};
 
 /// Rules of a reader without a record: its messages neither die nor expire.
 const NONE: Rules = Rules {
@@ -88,6 +88,14 @@ pub(crate) fn stream(catalog: &Catalog, generation: Generation) -> Option<(Strea
 pub fn name(catalog: &Catalog, generation: Generation) -> String {
     let (key, _) = catalog.stream_by_generation(generation).unzip();
     key.map(|key| String::from_utf8_lossy(&key.name).into_owned()).unwrap_or_default()
+}
+
+/// The latest decided subscription set of a topic that this node knows of.
+pub(crate) fn subscriptions(catalog: &Catalog, topic: Generation) -> Option<SubscriptionSet> {
+    match &catalog.get(&RecordKey::new(Kind::Readers, topic.0))?.value {
+        Value::Readers(set) => Some(set.clone()),
+        _ => None,
+    }
 }
 
 /// Whether a queue or topic is being deleted with all its messages.

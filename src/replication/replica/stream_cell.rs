@@ -211,8 +211,6 @@ pub struct StreamCell {
     pub(crate) closings: Closings,
     /// The holes when `lasting_holes` last looked, and when that was.
     holed: Mutex<Option<(tokio::time::Instant, DotSet)>>,
-    /// When it was loaded from the disk.
-    pub(crate) loaded_at: tokio::time::Instant,
 }
 
 impl StreamCell {
@@ -254,7 +252,6 @@ impl StreamCell {
             missed: Mutex::default(),
             closings: Closings::default(),
             holed: Mutex::default(),
-            loaded_at: tokio::time::Instant::now(),
         }
     }
 

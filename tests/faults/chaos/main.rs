@@ -179,6 +179,8 @@ async fn r4_f14_g17_a_process_over_an_older_copy_of_its_folder_waits_to_be_repla
     cluster.says(at, 200).await;
     cluster.node(at).kill();
     common::rows::write_store(&store, &copy);
+    // With the file `member`, the node would replace itself.
+    drop(std::fs::remove_file(data.join("member")));
     let refused = cluster.fails_to_start(at).await;
     assert!(refused.contains("an older copy"), "{refused}");
     let asides = || {

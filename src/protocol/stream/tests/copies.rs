@@ -79,6 +79,6 @@ fn f17_a_source_says_of_each_message_whether_its_reader_is_done_with_it() {
     let mut bench = Bench::new();
     let dots = [bench.send(1), bench.send(2)];
     bench.ack(3);
-    assert_eq!(bench.stream.have_left(Q, &dots), Some(vec![true, false]));
-    assert_eq!(bench.stream.have_left(SubscriptionId([9; 16]), &dots), Some(vec![true, true]));
+    assert_eq!(bench.stream.have_left(Q, &dots), vec![true, false]);
+    assert_eq!(bench.stream.have_left(SubscriptionId([9; 16]), &dots), vec![true, true]);
 }

@@ -27,65 +27,18 @@ fn one_has_settled() -> (Bench, Bench, Dot) {
 }
 
 #[test]
-fn r13_a_replica_with_unknown_losses_gives_no_evidence() {
-    let (a, mut b, dot) = one_has_settled();
-    let mut told = a.stream.summary(3);
-    told.is_suspect = true;
-    assert!(b.stream.merge_settled(&told, 3).is_empty());
-    assert!(b.stream.is_open(Q, dot), "its row may only be damaged there");
-    told.is_suspect = false;
-    b.stream.merge_settled(&told, 3);
-    assert!(!b.stream.is_open(Q, dot));
-}
-
-/// G18: what was lost with a damaged row looks as if it were settled.
-#[test]
-fn r13_a_suspect_replica_does_not_report_a_keyed_message_as_settled() {
-    let (mut a, mut b) = two(StreamKind::Queue, rules());
-    let keyed = Dot::Keyed(KeyedId([7; 16]));
-    for bench in [&mut a, &mut b] {
-        let op = store_op(vec![envelope(keyed, 1)]);
-        let (_, changes) = bench.stream.store(&op, BOUNDS, 0, true).unwrap();
-        bench.commit(changes);
-    }
-    b.messages.clear();
-    b.restart(Boot(2), 2);
-    b.stream.is_suspect = true;
-    b.stream.begin_to_doubt();
-    let facts = b.stream.keyed_facts(7, None, 9);
-    assert!(a.stream.merge_keyed(b.stream.set().mark(), &facts, 1).is_empty());
-    assert!(a.stream.is_open(Q, keyed));
-}
-
-#[test]
-fn r13_g18_what_a_damaged_row_took_with_it_comes_again_and_what_is_settled_does_not() {
-    let (mut a, mut b) = two(StreamKind::Queue, rules());
-    let keyed = Dot::Keyed(KeyedId([7; 16]));
-    let (lost, settled) = (a.send(1), a.send(2));
-    let sent = [envelope(lost, 1), envelope(settled, 2), envelope(keyed, 3)];
-    let (_, changes) = a.stream.store(&store_op(vec![sent[2].clone()]), BOUNDS, 0, true).unwrap();
-    a.commit(changes);
-    let (_, changes) = b.stream.store(&store_op(sent.to_vec()), BOUNDS, 0, true).unwrap();
+fn r13_g18_a_replica_that_lost_its_messages_gives_no_evidence_and_pulls_them_again() {
+    let (mut a, mut b, settled) = one_has_settled();
+    let lost = a.send(2);
+    let (_, changes) = b.stream.store(&store_op(vec![envelope(lost, 2)]), BOUNDS, 0, true).unwrap();
     b.commit(changes);
-    let got = a.receive(2, 1_000, 1);
-    assert_eq!(a.settle(got[1], SettleAction::Ack, 2), SettleVote::Counted);
     b.messages.clear();
+    b.meta = b.meta.clone().after_damage(&DotSet::new());
     b.restart(Boot(2), 2);
-    b.stream.is_suspect = true;
-    b.stream.begin_to_doubt();
-    assert_eq!(b.stream.doubted().len(), 3);
-    // A replica does not vote as long as it is in doubt.
-    assert_eq!(b.settle(got[0], SettleAction::Ack, 3), SettleVote::Lacking);
-    let open = DotSet::from_iter([lost, keyed]);
-    // A third replica has not told yet which of the messages it has.
-    b.stream.resolve(&[open.clone(), DotSet::from_iter([lost])]);
-    assert_eq!(b.stream.doubted(), &DotSet::from_iter([keyed]));
-    let changes = b.stream.resolve(&[open.clone(), open]);
-    b.commit(changes);
-    assert!(b.stream.doubted().is_empty() && !b.stream.summary(4).is_suspect);
-    assert!(!b.stream.is_known(lost) && !b.stream.is_known(keyed) && b.stream.is_known(settled));
-    assert_eq!(b.stream.lacks(&a.stream.summary(4)), DotSet::from_iter([lost]));
-    assert_eq!(b.stream.lacks_keyed(&a.stream.keyed_facts(7, None, 9)).len(), 1);
+    assert!(a.stream.merge_settled(&b.stream.summary(3), 3).is_empty());
+    b.stream.merge_settled(&a.stream.summary(3), 3);
+    assert!(b.stream.is_done(Q, settled));
+    assert_eq!(b.stream.lacks(&a.stream.summary(3)), DotSet::from_iter([lost]));
 }
 
 /// Found by `src/protocol/tests/model`: the second vote on an acknowledgement came late. The message had been leased to

@@ -426,7 +426,7 @@ impl Cluster {
                 let now_ms = self.now_ms;
                 self.replicas[at].restart(Boot(self.boots[at]), now_ms);
             }
-            Step::TellLives { at } => self.lives[at] = self.replicas[at].stream.lives(None),
+            Step::TellLives { at } => self.lives[at] = Some(self.replicas[at].stream.lives(None)),
             Step::EndLives { reach } => self.end_lives(reach),
             Step::Pass { ms } => self.now_ms += ms,
         }

@@ -76,7 +76,7 @@ impl Deed for Copying {
                 return (stream.is_known(dot).into(), stream.is_open(Q, dot).into());
             }
             Self::Gaps(below) => {
-                let gaps = stream.gaps(&[(copies(), below.into())], 9).unwrap();
+                let gaps = stream.gaps(&[(copies(), below.into())], 9);
                 let is_gap = |number: &u8| gaps.contains(copy(*number).1);
                 return ((1..=MESSAGES).filter(is_gap).map(|number| 1 << number).sum(), 0);
             }

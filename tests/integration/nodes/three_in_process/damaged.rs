@@ -2,10 +2,12 @@
 
 use super::{LEASE_MS, Three, content, eventually};
 use std::time::Duration;
+use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits::OPERATION_TIME;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::receive::ReceiveError;
 use tertulia_replication::operations::send::{Outgoing, Stored};
+use tertulia_replication::operations::settle::Settled;
 use tertulia_store::Table;
 
 /// Two of three replicas have granted a lease, and one of them loses the record of that. With the third,
@@ -21,7 +23,7 @@ async fn r8_a_replica_that_lost_its_grants_votes_only_after_copying_them() {
     assert_eq!(three.leased(c).await, 0, "it has missed the lease");
     assert!(three.read_damaged(b, Table::Grants).await);
     three.receive_at(b, 1, LEASE_MS).await.unwrap();
-    assert!(!three.renew(b).await, "its rows are removed");
+    assert!(!three.renew(b).await, "it waits before it copies");
     three.kill(a);
     let again = three.receive_at(c, 1, LEASE_MS).await.unwrap_or_default();
     assert!(again.is_empty(), "two hold one message");
@@ -80,7 +82,7 @@ async fn g19_a_read_error_at_the_dispatcher_stops_nothing() {
         three.fail_reads(replicas[0], true);
         let got = three.receive_at(replicas[through], 1, 100 * LEASE_MS).await;
         assert_eq!(got.map(|got| got.len()), Ok(1), "through replica {through}");
-        assert!(!three.renew(replicas[0]).await, "it is damaged, and its rows are removed");
+        assert!(!three.renew(replicas[0]).await, "it is damaged");
         three.fail_reads(replicas[0], false);
         three.pass(OPERATION_TIME + Duration::from_secs(1));
         assert!(three.renew(replicas[0]).await);
@@ -117,13 +119,11 @@ async fn r13_f27_a_peer_that_cannot_tell_what_it_lost_does_not_confirm_an_empty_
     three.kill(a);
     three.send_at(b, Outgoing::plain(content("one")), true).await;
     three.revive(a).await;
-    three.lose_names(b).await;
+    three.lose_messages(b).await;
     three.kill(c);
     assert_eq!(three.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
-    // When all replicas answer and none has the message, the queue does not stay unavailable.
     three.revive(c).await;
-    three.lose_names(c).await;
-    assert!(three.receive_at(a, 1, LEASE_MS).await.unwrap().is_empty());
+    assert_eq!(three.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +147,7 @@ async fn r13_f27_a_dispatcher_that_cannot_tell_what_it_lost_does_not_count_itsel
     three.kill(b);
     three.send_at(a, Outgoing::plain(content("one")), true).await;
     three.revive(b).await;
-    three.lose_names(a).await;
+    three.lose_messages(a).await;
     three.kill(c);
     assert_eq!(three.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
 }
@@ -156,19 +156,62 @@ async fn r13_f27_a_dispatcher_that_cannot_tell_what_it_lost_does_not_count_itsel
 /// third one is a copy from a majority, and lacks the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_r13_a_copy_from_a_damaged_replica_does_not_end_a_handoff() {
-    for are_names_lost in [true, false] {
-        let three = Three::start().await;
-        let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
-        three.kill(a);
-        three.send_at(b, Outgoing::plain(content("one")), true).await;
-        three.revive(a).await;
-        match are_names_lost {
-            true => three.lose_names(b).await,
-            false => three.damage(b).await,
-        }
-        assert!(!three.take_over(a, &[b]).await, "names lost: {are_names_lost}");
-        assert_eq!(three.count(a).await, 0);
-        assert!(three.take_over(a, &[b, c]).await);
-        assert_eq!(three.count(a).await, 1);
-    }
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.kill(a);
+    three.send_at(b, Outgoing::plain(content("one")), true).await;
+    three.revive(a).await;
+    three.damage(b).await;
+    assert!(!three.take_over(a, &[b]).await);
+    assert_eq!(three.count(a).await, 0);
+    assert!(three.take_over(a, &[b, c]).await);
+    assert_eq!(three.count(a).await, 1);
+}
+
+/// The only intact copy of a message is at the replica whose other rows are damaged.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.kill(a);
+    three.send_at(b, Outgoing::plain(content("one")), true).await;
+    three.revive(a).await;
+    three.damage(c).await;
+    three.mark_damaged(b).await;
+    three.refill(b).await;
+    let got = three.receive_at(a, 10, LEASE_MS).await.unwrap();
+    assert_eq!(got.into_iter().map(|it| it.content).collect::<Vec<_>>(), [content("one")]);
+}
+
+/// The damaged replica has missed an acknowledgement of one subscription, and loses the rows of the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
+    let readers @ [done, waiting] = [1, 2].map(|id| SubscriptionId([id; 16]));
+    let three = Three::topic().await;
+    three.put_set_at(0, 1, &readers).await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.send_at(a, Outgoing::plain(content("one")), true).await;
+    three.kill(b);
+    let ack = three.read_at(a, done).await[0].lease.item(SettleAction::Ack);
+    assert_eq!(three.settle_as(a, done, ack).await, Settled::Done);
+    three.revive(b).await;
+    assert!(three.lose_rows(b, Table::Open).await > 0);
+    three.mark_damaged(b).await;
+    three.refill(b).await;
+    three.catch_up(c, b as u64).await;
+    three.kill(a);
+    assert!(three.read_at(b, done).await.is_empty());
+    assert_eq!(three.read_at(b, waiting).await.len(), 1);
+}
+
+/// A replica that stays has unread damage. The one that leaves may hold the last intact copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r2_g18_a_read_back_finds_damage_at_another_replica() {
+    let three = Three::start().await;
+    let [a, b, c] = three.sides().0[..] else { panic!("three replicas") };
+    three.send("one", true).await;
+    three.damage(b).await;
+    assert_eq!([three.read_back(a, b).await, three.read_back(a, c).await], [false, true]);
+    three.catch_up(b, c as u64).await;
+    assert!(three.read_back(a, b).await);
 }

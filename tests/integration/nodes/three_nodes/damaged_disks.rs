@@ -17,6 +17,7 @@ use tertulia_broker::cluster::layout::Ordered;
 use tertulia_node::StartError;
 use tertulia_node::config::Settings;
 use tertulia_protocol::layout::changes::LayoutOrder;
+use tertulia_replication::repair::ScrubSettings;
 use tertulia_security::{DataKey, Keys};
 use tertulia_store::{Store, Table};
 
@@ -80,7 +81,8 @@ async fn expect_copied(mut cluster: Cluster) {
     assert!(cluster.node(2).replication().coordinator.ailments().had_damaged_metadata);
     let replica = cluster.node(2).replication().coordinator.replica().clone();
     assert!(!replica.is_sound(STREAM));
-    eventually("its rows are removed", PATIENCE, async || replica.cell(STREAM).await.is_ok()).await;
+    eventually("its rows are salvaged", PATIENCE, async || replica.cell(STREAM).await.is_ok())
+        .await;
     cluster.clocks[2].advance_ms(2 * OPERATION_TIME.as_millis() as u64);
     eventually("it is copied", PATIENCE, async || replica.is_sound(STREAM)).await;
     assert_eq!(replica.count_loaded(STREAM), Some(MESSAGES as u64));
@@ -95,6 +97,9 @@ async fn r8_a_sole_member_that_lost_a_page_serves_what_is_intact() {
     cluster.stop_node(0).await;
     flip(&cluster.disks[0], Table::Records, -1);
     cluster.start_node(0).await;
+    let coordinator = &cluster.node(0).replication().coordinator;
+    eventually("it serves again", PATIENCE, async || coordinator.replica().is_sound(STREAM)).await;
+    assert!(coordinator.ailments().had_damaged_metadata);
     cluster.send(0, "later", true).await;
     assert_eq!(cluster.receive_up_to(cluster.node(0), 20).await.unwrap().len(), MESSAGES + 1);
 }
@@ -153,6 +158,23 @@ async fn g18_the_scrubber_has_a_message_repaired_that_nobody_receives() {
     cluster.start_node(2).await;
     let intact = || stored_rows(&cluster.disks[2].image(), Table::Messages).len();
     assert_eq!(intact(), MESSAGES - 1);
-    assert_eq!(cluster.node(2).replication().repairer.scrub_all().await, 0);
+    assert_eq!(cluster.node(2).replication().repairer.scrub_all(ScrubSettings::default()).await, 0);
     eventually("it is repaired", PATIENCE, async || intact() == MESSAGES).await;
+}
+
+/// A scrub reads one table after the other, so it sees messages that are newer than the context it has read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_scrubbing_a_busy_queue_finds_no_damage() {
+    let cluster = with_messages(1).await;
+    let sending = async || {
+        for _ in 0..200 {
+            cluster.send(0, "more", false).await;
+        }
+    };
+    let scrubbing =
+        async { while cluster.node(0).replication().repairer.read_back(STREAM).await.is_ok() {} };
+    tokio::select! {
+        _ = futures_util::future::join_all((0..8).map(|_| sending())) => {}
+        () = scrubbing => panic!("a healthy queue counts as damaged"),
+    }
 }

@@ -3,6 +3,7 @@ use super::contents::h39_a_key_is_used_again_while_a_replica_is_away;
 use super::moves::h56_an_expired_lease_is_acknowledged_after_a_move;
 use super::redrives::h28_repair_copies_a_running_lease;
 use super::*;
+use crate::layout::birth::{Birth, BirthReport, BirthState, BirthStep};
 use crate::layout::view::{View, ViewId};
 use crate::message::envelope::GroupHash;
 use crate::op::{Closes, QuorumOutcome, ReleaseOutcome, Seal};
@@ -22,7 +23,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 28] = schedules! {
+const SCHEDULES: [Schedule; 29] = schedules! {
     FencesAreDrawnOnce: h25_a_withdrawal_is_late,
     ContextNeedsPayload: h13_a_context_comes_without_its_payload,
     DamagedGivesNoEvidence: h14_a_damaged_replica_gives_evidence,
@@ -51,6 +52,7 @@ const SCHEDULES: [Schedule; 28] = schedules! {
     MovesEndEarlierLeases: h56_an_expired_lease_is_acknowledged_after_a_move,
     RenewalsNeverShorten: h23_a_renewal_follows_a_long_extension,
     DeathEndsTheTimeToLive: h34_a_dead_letter_outlives_its_time_to_live,
+    ReplacementsDoNotBootstrap: h57_the_stores_of_all_members_are_damaged,
 };
 
 /// A receive request that reaches replicas one at a time.
@@ -125,8 +127,8 @@ fn h14_a_damaged_replica_gives_evidence() {
     let (_, dot) = cluster.sent(0, A | B | C);
     // C's disk loses the row, with the name of the message.
     cluster.replicas[2].messages.clear();
+    cluster.replicas[2].meta = cluster.replicas[2].meta.clone().after_damage(&DotSet::new());
     cluster.take(Step::Restart { at: 2 });
-    cluster.replicas[2].stream.is_suspect = true;
     cluster.repair(0, 2);
     cluster.repair(1, 2);
     let is_there = |n: usize| cluster.replicas[n].stream.is_open(Q, dot);
@@ -455,6 +457,20 @@ fn h29_the_dispatcher_lacks_the_oldest() {
     let second = cluster.place(1);
     cluster.lease(1, Purpose::Deliver, second, B | C, B | C);
     assert!(cluster.won.is_empty(), "G2: {} overtakes the first of its group", second.1);
+}
+
+fn h57_the_stores_of_all_members_are_damaged() {
+    let seeds = ["a:1", "b:1", "c:1"].map(str::to_owned);
+    let empty = |node| BirthReport {
+        node: NodeId(node),
+        seeds: seeds.clone().into(),
+        standing: BirthState::Waiting,
+        version: 0,
+        is_used: false,
+    };
+    let others = [(seeds[1].clone(), Ok(empty(12))), (seeds[2].clone(), Ok(empty(13)))];
+    let step = Birth::new(empty(11)).replacing(Some(NodeId(1))).hear(&others.into());
+    assert!(matches!(step, BirthStep::Wait(_)), "G17: the cluster starts over empty: {step:?}");
 }
 
 /// The text with which a schedule panics, if it does.

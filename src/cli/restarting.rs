@@ -1,0 +1,70 @@
+//! The cases in which `tertulia serve` starts over by itself: with a new store, or to repair its tables.
+
+use super::exit::{Ends, FAILURE, FOLDER};
+use anyhow::anyhow;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+use tertulia_base::clock::SystemClock;
+use tertulia_base::seams::{Clock as _, SystemSpawn, blocking};
+use tertulia_node::member_file::MemberFile;
+use tertulia_node::{MemberState, Node, StartError, folder, telemetry};
+
+/// How often the file `member` is compared with the layout.
+const MEMBER_FILE_PERIOD: Duration = Duration::from_millis(500);
+
+/// Sets the store aside and starts over as a new node, if that is the remedy for this error. Returns `None` if it is
+/// not, and otherwise only when that fails.
+pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<Ends> {
+    let obsolete = || data_dir.join(format!("{}.older-{}", folder::STORE, SystemClock.wall_ms()));
+    let aside = match error {
+        // The cluster has decided that the node has no place, or it never had one [R4, F14].
+        StartError::Replaced { .. } | StartError::Unused { .. } => obsolete(),
+        // Without the file the node may be the only member, and its store the only copy [R59].
+        _ if error.is_damage() => {
+            let aside = MemberFile::read(data_dir)?.damaged_store(data_dir);
+            // It exists if the new store was damaged as well, before its node became a member.
+            if aside.exists() { obsolete() } else { aside }
+        }
+        _ => return None,
+    };
+    if let Err(error) = folder::set_aside(data_dir, &aside) {
+        return Some(Ends::with(FOLDER, error));
+    }
+    let why = error.cause();
+    tracing::error!(why, aside = %aside.display(), "the store is set aside; starting as a new node");
+    Some(restart())
+}
+
+/// Replaces this process with a new run of the same command. Returns only when that fails.
+pub(super) fn restart() -> Ends {
+    let program = std::env::current_exe().unwrap_or_else(|_| "tertulia".into());
+    telemetry::end_log("");
+    let error = Command::new(program).args(std::env::args_os().skip(1)).exec();
+    Ends::with(FAILURE, anyhow!("the node cannot restart itself: {error}; start it again"))
+}
+
+/// Keeps the file `member` up to date. Runs for ever.
+pub(super) async fn maintain_member_file(data_dir: &Path, node: &Node) {
+    let mut written = None;
+    loop {
+        let state = node.member_state();
+        if written.as_ref() != Some(&state) {
+            let (data_dir, now) = (data_dir.to_owned(), state.clone());
+            let write = move || match now {
+                MemberState::Clustered(member) => member.write(&data_dir),
+                MemberState::Standalone => {
+                    MemberFile::remove(&data_dir);
+                    Ok(())
+                }
+                MemberState::Pending => Ok(()),
+            };
+            if let Err(error) = blocking(&SystemSpawn, write).await {
+                tracing::warn!(%error, "without this file, a damaged store needs an operator");
+            }
+            written = Some(state);
+        }
+        tokio::time::sleep(MEMBER_FILE_PERIOD).await;
+    }
+}
