@@ -9,10 +9,8 @@ use clap::Args;
 use rustix::process::{Resource, Rlimit};
 use std::ffi::OsStr;
 use std::io::ErrorKind;
-
 use std::path::PathBuf;
 use std::pin::pin;
-
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;

@@ -10,9 +10,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
-
 use tertulia_base::limits;
-
 use tertulia_base::seams::Rng;
 use tertulia_net::rpc::{Doors, Handler};
 use tertulia_protocol::layout::birth::{

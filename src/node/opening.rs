@@ -16,7 +16,6 @@ use tertulia_protocol::layout::birth::BirthState;
 use tertulia_protocol::layout::members::Layout;
 use tertulia_protocol::record::{RecordKey, Value};
 use tertulia_replication::replica::scan::holds_streams;
-
 use tertulia_security::Keys;
 use tertulia_store::{LostRange, OpenStore, RowOp, Store, complete};
 use tokio::time::{Instant, timeout};

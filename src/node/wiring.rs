@@ -82,7 +82,6 @@ pub(super) fn assemble(
     links: PeerLinks,
 ) -> Result<Node, StartError> {
     let Born { identity, boot, start, starts, store, catalog, service, .. } = born;
-    let (clock, hlc, damaged) = (born.clock, born.hlc, born.damaged);
     let (tasks, workers) = (entrance.tasks.clone(), entrance.workers.clone());
     let lapses = Timers::new(service.clone());
     let replica = Replica::new(ReplicaParts {
@@ -91,22 +90,19 @@ pub(super) fn assemble(
         store: store.clone(),
         catalog,
         service,
-        hlc,
+        hlc: born.hlc,
         spawn: parts.spawn.clone(),
         lapses: lapses.clone(),
         layouts: links.layouts.clone(),
         streams_max: limits::STREAMS_LOADED_MAX,
-        damaged,
+        damaged: born.damaged,
     });
     let peers_at = links.reach.listener().map(Listener::local_addr);
-    let addresses = links.addresses.clone();
-    let gossip = links.reach.membership().clone();
-    let cluster = cluster(settings, &links, &entrance);
-    let displaced = CancellationToken::new();
-    let (node, telling) = (identity.node, (store.clone(), displaced.clone()));
-    let telling = Telling::new(node, (start, starts), telling);
+    let (gossip, addresses) = (links.reach.membership().clone(), links.addresses.clone());
+    let (cluster, displaced) = (cluster(settings, &links, &entrance), CancellationToken::new());
+    let telling = Telling::new(identity.node, (start, starts), (store.clone(), displaced.clone()));
     let (registers, replication) =
-        join_others((parts, &entrance, clock), links, replica, keys.clone(), telling)?;
+        join_others((parts, &entrance, born.clock), links, replica, keys.clone(), telling)?;
     let broker = Arc::new(Broker::new(&BrokerParts {
         registers: registers.clone(),
         receipts: Arc::new(ReceiptSealer::new(&keys, identity.node, boot, &*parts.rng)),

@@ -6,7 +6,6 @@
 //! delays no client's request.
 
 pub(super) mod compare_all;
-
 mod damaged_pages;
 pub(super) mod drop_moved;
 pub(super) mod handoff;
@@ -76,6 +75,10 @@ impl From<CallError> for RepairError {
     }
 }
 
+fn journey(stream: &Stream, reader: SubscriptionId) -> RepairAnswer {
+    stream.journey(reader).map_or(RepairAnswer::Refused, RepairAnswer::Journey)
+}
+
 impl Replica {
     /// Answers another replica's question about a stream. All that the answer says is durable here.
     pub async fn answer_repair(&self, request: RepairRequest) -> RepairAnswer {
@@ -130,10 +133,7 @@ impl Replica {
                 .await
             }
             RepairRequest::Journey(stream, reader) => {
-                let journey = |s: &mut Stream, _| {
-                    s.journey(reader).map_or(RepairAnswer::Refused, RepairAnswer::Journey)
-                };
-                self.tell(stream, journey).await
+                self.tell(stream, |s, _| journey(s, reader)).await
             }
             RepairRequest::Gaps(stream, below) => {
                 self.tell(stream, |s, _| RepairAnswer::Gaps(s.gaps(&below, GAPS_MAX))).await

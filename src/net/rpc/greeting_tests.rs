@@ -89,7 +89,7 @@ async fn a_silent_far_end_is_given_up() {
 #[test]
 fn golden_bytes_of_a_greeting_and_room_for_more() {
     let bytes = encode(&HERE.greeting(Class::Data, None));
-    let golden = [&b"TTLA"[..], &[0, 0, 0, 38, 12, 12], &[7; 32], &[1, 3, 1, 0]].concat();
+    let golden = [&b"TTLA"[..], &[0, 0, 0, 38, 13, 13], &[7; 32], &[1, 3, 1, 0]].concat();
     assert_eq!(bytes, golden);
 }
 

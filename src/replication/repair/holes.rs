@@ -7,7 +7,6 @@ use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
-
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;

@@ -120,7 +120,7 @@ impl Repairer {
     pub async fn read_back(&self, stream: Generation) -> Result<(), ReplicaRefusal> {
         // The scrub loads a stream that is not in memory, which reads its rows.
         if self.replica.loaded_cell(stream).is_some() {
-            self.replica.read(stream).await?;
+            self.replica.verify_rows(stream).await?;
         }
         self.scrub(stream).await.map(drop)
     }

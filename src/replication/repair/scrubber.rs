@@ -117,7 +117,7 @@ impl Repairer {
     ) -> Result<(), ReplicaRefusal> {
         let (replica, mut after) = (&self.replica, None);
         replica.check_sound(stream)?;
-        replica.read(stream).await?;
+        replica.verify_rows(stream).await?;
         loop {
             let stride = replica.verify_stride(stream, after).await?;
             replica.check_sound(stream)?;

@@ -39,11 +39,18 @@ impl Replica {
         slot.get_or_try_init(|| self.load(generation)).await.cloned().map(Some)
     }
 
+    /// Reads all rows of a stream but its payloads, to find damage. The stream may be in use.
+    pub(crate) async fn verify_rows(&self, generation: Generation) -> Result<(), ReplicaRefusal> {
+        let store = self.parts.store.clone();
+        let (kind, _) = self.bounds(generation).ok_or(ReplicaRefusal::Sealed)?;
+        let read = move || scan::read_rows(&store, generation, kind).map(drop);
+        blocking(&*self.parts.spawn, read)
+            .await
+            .map_err(|error| self.note_unread(generation, &error))
+    }
+
     /// The stream as it is on the disk, and the service clock's time of that.
-    pub(crate) async fn read(
-        &self,
-        generation: Generation,
-    ) -> Result<(Stream, u64), ReplicaRefusal> {
+    async fn read(&self, generation: Generation) -> Result<(Stream, u64), ReplicaRefusal> {
         let store = self.parts.store.clone();
         let (kind, _) = self.bounds(generation).ok_or(ReplicaRefusal::Sealed)?;
         // The stream may have been in memory before: what it decided then must be on the disk before it is

@@ -69,11 +69,21 @@ fn walk(
     }
 }
 
-/// Everything that a stream's state in memory is made of.
+/// Everything that a stream's state in memory is made of. Nothing may write to the stream meanwhile.
 ///
 /// # Errors
 /// [`LoadError`]. Payloads are not needed: a damaged message becomes a hole when it is read.
 pub fn load(store: &Store, stream: Generation, kind: StreamKind) -> Result<Loaded, LoadError> {
+    let loaded = read_rows(store, stream, kind)?;
+    check_context(&loaded).map(|()| loaded)
+}
+
+/// Reads and decodes a stream's rows. They are no snapshot: if the stream is in use, they may not fit together.
+pub(super) fn read_rows(
+    store: &Store,
+    stream: Generation,
+    kind: StreamKind,
+) -> Result<Loaded, LoadError> {
     let mut loaded = Loaded::default();
     walk(store, Table::Streams, stream, |key, row| {
         if key.len() == 16 {
@@ -100,7 +110,6 @@ pub fn load(store: &Store, stream: Generation, kind: StreamKind) -> Result<Loade
         Ok(())
     })?;
     load_sizes(store, stream, &mut loaded)?;
-    check_context(&loaded)?;
     load_open(store, stream, &mut loaded)?;
     load_leases(store, stream, &mut loaded)?;
     if kind == StreamKind::Queue {

@@ -25,7 +25,6 @@ use std::time::Duration;
 use tertulia_base::ids::{Boot, Generation, NodeId, UserId};
 use tertulia_protocol::crdt::dot::{DedupKey, Dot, SendKey};
 use tertulia_protocol::op::{Answer, LeaseVote, SettleAction, StoreVote};
-
 use tertulia_protocol::stream::{MessageId, Place};
 use tertulia_replication::operations::receive::ReceiveError;
 use tertulia_replication::operations::send::Dedup;

@@ -5,11 +5,12 @@ use crate::common::eventually::eventually;
 use crate::common::fault_disk::{FaultDisk, SMALL_STORE};
 use crate::common::one::{HERE, PASSWORD};
 use crate::common::rows::{offsets_of, stored_rows};
-use crate::common::three::put_queue;
+use crate::common::three::{content, put_queue};
 use crate::common::whole::Cluster as Whole;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::ids::UserId;
 use tertulia_base::limits::OPERATION_TIME;
 use tertulia_base::rng::SystemRng;
 use tertulia_broker::SessionTerms;
@@ -17,6 +18,7 @@ use tertulia_broker::cluster::layout::Ordered;
 use tertulia_node::StartError;
 use tertulia_node::config::Settings;
 use tertulia_protocol::layout::changes::LayoutOrder;
+use tertulia_replication::operations::send::{Outgoing, Sender};
 use tertulia_replication::repair::ScrubSettings;
 use tertulia_security::{DataKey, Keys};
 use tertulia_store::{Store, Table};
@@ -166,6 +168,12 @@ async fn g18_the_scrubber_has_a_message_repaired_that_nobody_receives() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_scrubbing_a_busy_queue_finds_no_damage() {
     let cluster = with_messages(1).await;
+    // Reading their timers takes long enough for sends to come in between.
+    let delayed = Outgoing { delay_ms: 600_000, ..Outgoing::plain(content("later")) };
+    let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
+    let (operations, stream) =
+        (&cluster.node(0).replication().operations, cluster.stream(cluster.node(0)));
+    operations.store(&stream, &sender, vec![delayed; 1_000], false).await;
     let sending = async || {
         for _ in 0..200 {
             cluster.send(0, "more", false).await;
