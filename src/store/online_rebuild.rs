@@ -4,6 +4,7 @@
 //! does not rely on those rows, and only then asks for the rebuild.
 
 use super::database::{Rows, without_panic};
+use super::paged_file::BLOCK;
 use super::queue::Flush;
 use super::rebuild::{self, LostRange};
 use super::writer::WriterCommand;
@@ -18,6 +19,25 @@ pub struct Survey {
     pub ranges: Vec<LostRange>,
     /// How many damaged pages were known before the survey. The ranges cover all of these.
     damaged_pages: usize,
+}
+
+/// Pages that [`Store::verify_cached`] reads in one call.
+const PAGES_PER_STEP: usize = 256;
+
+/// The result of [`Store::verify_cached`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CacheCheck {
+    /// So many bytes were intact. The next call continues at `next`.
+    More {
+        /// The bytes read.
+        bytes: u64,
+        /// The argument for the next call.
+        next: usize,
+    },
+    /// No page is left.
+    Done,
+    /// A page is damaged, and the next call skips it. The cache hides it from a rebuild until the store is opened again.
+    Damaged,
 }
 
 /// A call of [`Store::rebuild`], for the thread of the checkpoints.
@@ -63,6 +83,24 @@ impl Store {
     pub fn pending_damage(&self) -> Option<usize> {
         let file = &self.shared.rows.file;
         file.needs_rebuild().then(|| file.damaged_pages())
+    }
+
+    /// Verifies on the disk some of the pages that other reads may take from the cache. Start with `from` = 0. Blocks.
+    #[must_use]
+    pub fn verify_cached(&self, from: usize) -> CacheCheck {
+        let (file, mut next, mut blocks) = (&self.shared.rows.file, from, 0);
+        for _ in 0..PAGES_PER_STEP {
+            match file.verify_cached(next) {
+                Ok(Some(page)) => (next, blocks) = (page.end, blocks + page.len() as u64),
+                Ok(None) => return CacheCheck::Done,
+                Err(_) => {
+                    // If this write fails, the next process finds the page again.
+                    let _ = file.set_needs_rebuild(true);
+                    return CacheCheck::Damaged;
+                }
+            }
+        }
+        CacheCheck::More { bytes: blocks * BLOCK, next }
     }
 
     /// Reads all tables to find what a rebuild would lose. Blocks for long.

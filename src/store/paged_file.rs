@@ -13,13 +13,14 @@
 use super::OpenError;
 use super::disk::GuardedFile;
 use super::page_checksum::{CHECKSUM_BYTES, PageChecksum};
+use super::page_map::PageMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 
-const BLOCK: u64 = 4_096;
+pub(super) const BLOCK: u64 = 4_096;
 /// Copies of the header, and of each block of checksums.
 const COPIES: u64 = 2;
 /// Bytes of the file before the first group.
@@ -91,6 +92,8 @@ pub(super) struct PagedFile {
     file: GuardedFile,
     header: Arc<Mutex<Header>>,
     pages: Arc<Mutex<Pages>>,
+    /// Also locked during a write, so that a page is never verified halfway through one.
+    cached: Arc<Mutex<PageMap>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -131,6 +134,12 @@ fn parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
     })
 }
 
+/// The numbers of a page's blocks.
+fn blocks(offset: u64, len: usize) -> Range<usize> {
+    let first = (offset / BLOCK) as usize;
+    first..first + len.div_ceil(BLOCK as usize).max(1)
+}
+
 impl PagedFile {
     /// Opens the file, which may be empty.
     pub(super) fn open(file: GuardedFile) -> Result<Self, OpenError> {
@@ -153,7 +162,12 @@ impl PagedFile {
                 file.set_len(file_len(header.len))?;
             }
         }
-        Ok(Self { file, header: Arc::new(Mutex::new(header)), pages: Arc::default() })
+        Ok(Self {
+            file,
+            header: Arc::new(Mutex::new(header)),
+            pages: Arc::default(),
+            cached: Arc::default(),
+        })
     }
 
     /// Whether a damaged page was found, by this process or an earlier one, since the tables were last rebuilt.
@@ -201,6 +215,18 @@ impl PagedFile {
             lock(&self.pages).unwritten.entry(offset).or_insert(checksum);
         }
         Ok(())
+    }
+
+    /// Reads the next page from block `from` on that redb may have cached. Returns its blocks; `None`: none is left.
+    pub(super) fn verify_cached(&self, from: usize) -> Result<Option<Range<usize>>, DamagedPage> {
+        let cached = lock(&self.cached);
+        let Some(blocks) = cached.next(from) else { return Ok(None) };
+        let offset = blocks.start as u64 * BLOCK;
+        // redb has read this page again, and its table is rebuilt without it.
+        if !lock(&self.pages).damaged.contains(&offset) {
+            self.read_page(offset, &mut vec![0; blocks.len() * BLOCK as usize])?;
+        }
+        Ok(Some(blocks))
     }
 
     fn read_page(&self, offset: u64, page: &mut [u8]) -> Result<(), DamagedPage> {
@@ -252,7 +278,10 @@ impl redb::StorageBackend for PagedFile {
             out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
             return Ok(());
         }
-        let Err(damaged) = self.read_page(offset, out) else { return Ok(()) };
+        let Err(damaged) = self.read_page(offset, out) else {
+            lock(&self.cached).insert(blocks(offset, out.len()));
+            return Ok(());
+        };
         // If this write fails, the next process finds the page again.
         let _ = self.set_needs_rebuild(true);
         // Unwinding a second time would abort the process.
@@ -263,6 +292,7 @@ impl redb::StorageBackend for PagedFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        lock(&self.cached).truncate((len / BLOCK) as usize);
         self.file.set_len(file_len(len))?;
         lock(&self.header).len = len;
         lock(&self.pages).unwritten.retain(|offset, _| *offset < len);
@@ -281,11 +311,13 @@ impl redb::StorageBackend for PagedFile {
         if offset == 0 || !offset.is_multiple_of(BLOCK) {
             return Err(io::Error::other("redb wrote something other than its header or a page"));
         }
+        let mut cached = lock(&self.cached);
         parts(offset, data.len()).try_for_each(|(at, part)| self.file.write(at, &data[part]))?;
         let checksum = PageChecksum::of(offset, data);
         let mut pages = lock(&self.pages);
         pages.unwritten.insert(offset, checksum);
         pages.damaged.remove(&offset);
+        cached.insert(blocks(offset, data.len()));
         Ok(())
     }
 

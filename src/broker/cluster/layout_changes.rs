@@ -124,6 +124,10 @@ impl ClusterControl {
         {
             return Err("too few of the members tell what they have decided so far".to_owned());
         }
+        // Reading a stream back does not reach the pages that are in the cache [R2].
+        if !comes && !self.repairer.verify_cached(None).await {
+            return Err("this node's tables are damaged".to_owned());
+        }
         let is_copied = self.copy_all(&told).await;
         self.coordinator.replica().damaged().tell_to_copy(0);
         if !is_copied {

@@ -18,7 +18,7 @@ impl Repairer {
         }
         *tried = pending;
         match self.try_rebuild().await {
-            Ok(true) => {}
+            Ok(true) => *tried = None,
             Ok(false) => self.replica.damaged().request_restart(),
             Err(obstacle) => {
                 tracing::error!(obstacle, "the tables have damaged pages: restart this node");

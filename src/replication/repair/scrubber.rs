@@ -9,7 +9,7 @@ use tertulia_base::ids::Generation;
 use tertulia_base::roster::Worker;
 use tertulia_base::seams::blocking;
 use tertulia_protocol::op::ReplicaRefusal;
-use tertulia_store::{RowOp, Table, WriteClass};
+use tertulia_store::{CacheCheck, RowOp, Table, WriteClass};
 
 /// No pass begins earlier after a start, which has enough to read, unless the interval is shorter.
 const START_DELAY: Duration = Duration::from_secs(60);
@@ -82,6 +82,9 @@ impl Repairer {
             skipped += usize::from(scrubbed == Err(ReplicaRefusal::Damaged));
             replica.damaged().set_scrub_remaining(streams.len());
         }
+        if !self.verify_cached(Some(settings)).await {
+            return skipped;
+        }
         let now_ms = self.coordinator.clock().wall_ms();
         replica.damaged().set_last_scrub(now_ms);
         let (key, bytes) = (LAST_PASS_KEY.to_vec(), now_ms.to_le_bytes().to_vec());
@@ -91,6 +94,32 @@ impl Repairer {
             drop(replica.store().note(admission, vec![row]));
         }
         skipped
+    }
+
+    /// Reads the pages of the tables that other reads take from the cache, at the rate in `settings` if there are any.
+    /// Returns `false` if the node has to restart to repair one.
+    pub async fn verify_cached(&self, settings: Option<ScrubSettings>) -> bool {
+        let mut from = 0;
+        loop {
+            let store = self.replica.store().clone();
+            match blocking(&**self.replica.spawn(), move || store.verify_cached(from)).await {
+                CacheCheck::Done => return true,
+                // The cache may have the only good copy of the page, and a restart would drop it.
+                CacheCheck::Damaged if self.coordinator.layouts().is_alone() => {
+                    self.replica.damaged().report_loss();
+                }
+                CacheCheck::Damaged => {
+                    self.replica.damaged().request_restart();
+                    return false;
+                }
+                CacheCheck::More { bytes, next } => {
+                    from = next;
+                    if let Some(settings) = settings {
+                        settings.pause_after(bytes).await;
+                    }
+                }
+            }
+        }
     }
 
     /// Reading is enough: the store reports a damaged row, and has the table of a damaged page rebuilt.

@@ -186,3 +186,18 @@ async fn g19_scrubbing_a_busy_queue_finds_no_damage() {
         () = scrubbing => panic!("a healthy queue counts as damaged"),
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g18_the_scrubber_finds_damage_under_a_cached_page() {
+    let mut cluster = with_messages(3).await;
+    // A restart moves the rows from the journal into the tables.
+    cluster.stop_node(2).await;
+    cluster.start_node(2).await;
+    let node = cluster.node(2);
+    node.replication().repairer.scrub_all(ScrubSettings::default()).await;
+    assert!(!node.has_damaged_pages());
+    flip(&cluster.disks[2], Table::Sizes, -1);
+    node.replication().repairer.scrub_all(ScrubSettings::default()).await;
+    assert!(node.has_damaged_pages());
+    tokio::time::timeout(PATIENCE, node.must_end()).await.unwrap();
+}

@@ -1,0 +1,69 @@
+//! Which pages of the tables redb may have in its cache: those that this process has read or written.
+
+use std::ops::Range;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Block {
+    Unknown,
+    /// The first block of a page.
+    First,
+    /// A further block of the same page.
+    Next,
+}
+
+/// Pages as ranges of block numbers. Takes one byte for each block of the file.
+#[derive(Debug, Default)]
+pub(super) struct PageMap(Vec<Block>);
+
+impl PageMap {
+    /// Adds a page, and removes those that it overlaps.
+    pub(super) fn insert(&mut self, page: Range<usize>) {
+        if self.0.len() < page.end {
+            self.0.resize(page.end, Block::Unknown);
+        }
+        let overlapped = self.start_of(page.start)..self.end_of(page.end - 1);
+        self.0[overlapped].fill(Block::Unknown);
+        self.0[page.clone()].fill(Block::Next);
+        self.0[page.start] = Block::First;
+    }
+
+    /// Removes the pages that do not fit into a file of so many blocks.
+    pub(super) fn truncate(&mut self, blocks: usize) {
+        if blocks < self.0.len() {
+            self.0.truncate(self.start_of(blocks));
+        }
+    }
+
+    /// The first page that starts at `from` or later.
+    pub(super) fn next(&self, from: usize) -> Option<Range<usize>> {
+        let start = from + self.0.get(from..)?.iter().position(|it| *it == Block::First)?;
+        Some(start..self.end_of(start))
+    }
+
+    fn start_of(&self, block: usize) -> usize {
+        self.0[..=block].iter().rposition(|it| *it != Block::Next).unwrap_or(0)
+    }
+
+    fn end_of(&self, block: usize) -> usize {
+        block + 1 + self.0[block + 1..].iter().take_while(|it| **it == Block::Next).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pages(map: &PageMap) -> Vec<Range<usize>> {
+        std::iter::successors(map.next(0), |page| map.next(page.end)).collect()
+    }
+
+    #[test]
+    fn a_page_replaces_those_that_it_overlaps() {
+        let mut map = PageMap::default();
+        [1..2, 2..6, 6..8, 9..10, 10..12].into_iter().for_each(|page| map.insert(page));
+        map.insert(5..7);
+        assert_eq!(pages(&map), [1..2, 5..7, 9..10, 10..12]);
+        map.truncate(11);
+        assert_eq!(pages(&map), [1..2, 5..7, 9..10]);
+    }
+}
