@@ -24,8 +24,8 @@ pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<Ends
         // Without the file the node may be the only member, and its store the only copy [R59].
         _ if error.is_damage() => {
             let aside = MemberFile::read(data_dir)?.damaged_store(data_dir);
-            // It exists if the new store was damaged as well, before its node became a member.
-            if aside.exists() { obsolete() } else { aside }
+            // If it exists, the new store is damaged as well, and a third one would not help.
+            Some(aside).filter(|aside| !aside.exists())?
         }
         _ => return None,
     };

@@ -36,7 +36,7 @@ pub(super) async fn open_store(
         let open = Store::open(disk, &settings)?;
         begin("the node reads its users, queues and topics (step 2 of 2)");
         let catalog = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
-        Ok((open, catalog.map_err(|error| StartError::Records(error.to_string()))?))
+        Ok((open, catalog?))
     };
     let (mut opening, began) = (pin!(blocking(&*parts.spawn, open)), Instant::now());
     loop {

@@ -6,6 +6,7 @@ use crate::config::SettingsError;
 use std::net::SocketAddr;
 use tertulia_base::ids::NodeId;
 use tertulia_broker::Refusal;
+use tertulia_metadata::RegistersOpenError;
 use tertulia_net::membership::NoGossip;
 use tertulia_security::TlsError;
 use tertulia_store::{OpenError, ReadError};
@@ -42,6 +43,9 @@ pub enum StartError {
     /// Records cannot be read.
     #[error("the records cannot be read: {0}")]
     Records(String),
+    /// Another version of the program wrote a record.
+    #[error("{0}; start the version that wrote it")]
+    UnknownRecord(RegistersOpenError),
     /// The certificate cannot be used.
     #[error("the certificate: {0}")]
     Certificate(#[from] CertificateError),
@@ -127,6 +131,17 @@ impl From<ReadError> for StartError {
     }
 }
 
+impl From<RegistersOpenError> for StartError {
+    fn from(error: RegistersOpenError) -> Self {
+        match error {
+            RegistersOpenError::UnknownFormat { .. } | RegistersOpenError::UnknownKind { .. } => {
+                Self::UnknownRecord(error)
+            }
+            _ => Self::Records(error.to_string()),
+        }
+    }
+}
+
 impl StartError {
     /// Whether the store has lost something that only other members can supply.
     #[must_use]
@@ -135,7 +150,6 @@ impl StartError {
             self,
             Self::Store(OpenError::Damaged(_) | OpenError::Incomplete(_) | OpenError::NotAStore(_))
                 | Self::Unreadable(_)
-                | Self::Identity(_)
                 | Self::Records(_)
                 | Self::OlderCopy { .. }
         )

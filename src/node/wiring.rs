@@ -222,7 +222,7 @@ fn join_others(
         roster: roster.clone(),
         members: links.reach.membership().members(),
     });
-    let registers = registers.map_err(|error| StartError::Records(error.to_string()))?;
+    let registers = registers?;
     let replication = Replication::new(CoordinatorParts {
         replica,
         peers: Peers::over(callers.clone()),

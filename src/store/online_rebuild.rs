@@ -85,6 +85,12 @@ impl Store {
         file.needs_rebuild().then(|| file.damaged_pages())
     }
 
+    /// Reads again the pages for which the disk returned errors. Returns how many still fail. Blocks.
+    #[must_use]
+    pub fn retry_unreadable(&self) -> usize {
+        self.shared.rows.file.retry_unreadable()
+    }
+
     /// Verifies on the disk some of the pages that other reads may take from the cache. Start with `from` = 0. Blocks.
     #[must_use]
     pub fn verify_cached(&self, from: usize) -> CacheCheck {

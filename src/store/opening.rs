@@ -10,7 +10,7 @@ use super::mirror::{self, RowCopy};
 use super::paged_file::PagedFile;
 use super::rebuild;
 use super::schema::{
-    LOST_KEY, own_row, read_journal_rows, restart_unfinished_birth, settle_tables,
+    LOST_KEY, check_schema, own_row, read_journal_rows, restart_unfinished_birth, settle_tables,
 };
 use super::{OpenError, Table};
 use crate::StoreSettings;
@@ -55,7 +55,8 @@ fn open_tables(
         tracing::info!(percent, "the store reads all its tables: a compaction was cut short");
     });
     let database = builder.create_with_backend(file.clone()).map_err(open_error)?;
-    settle_tables(&database, &journal, settings.segment_bytes)?;
+    settle_tables(&database, &journal, settings.segment_bytes)
+        .map_err(|error| schema_mismatch(&database).unwrap_or(error))?;
     let (own, was_damaged) = mend_own_rows(&database)?;
     let (position, live) = read_journal_rows(&own)?;
     let journal = Journal::open(journal, &position)?
@@ -78,6 +79,12 @@ fn open_tables(
     checkpointer.trim(&rows.journal)?;
     rows.journal.file.ballast.refill(SMALL_FILES_BYTES);
     Ok((rows, checkpointer))
+}
+
+/// The error for a store of another version. It may have other tables, which must not pass for damage.
+fn schema_mismatch(database: &Database) -> Option<OpenError> {
+    let error = check_schema(&own_rows(database, RowCopy::Table).ok()??).err()?;
+    matches!(error, OpenError::OlderSchema(_) | OpenError::NewerSchema { .. }).then_some(error)
 }
 
 /// Puts into the tables what they lack of the journal.

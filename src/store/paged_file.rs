@@ -82,6 +82,8 @@ struct Pages {
     unwritten: BTreeMap<u64, PageChecksum>,
     /// Pages that are not read again, because a failing disk can take seconds for each attempt.
     damaged: BTreeSet<u64>,
+    /// The lengths of those damaged pages for which the disk returned an error, which may be transient.
+    unreadable: BTreeMap<u64, usize>,
     /// How many pages were ever added to `damaged`.
     found: usize,
 }
@@ -132,6 +134,11 @@ fn parts(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
         done = len.min(start + ((GROUP_BLOCKS - locate(at).1) * BLOCK) as usize);
         (start < len).then(|| (position(at), start..done))
     })
+}
+
+/// Whether the disk failed a read, as opposed to returning wrong or too few bytes.
+fn is_disk_error(error: &io::Error) -> bool {
+    !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// The numbers of a page's blocks.
@@ -198,7 +205,7 @@ impl PagedFile {
 
     fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
         parts(offset, page.len()).try_for_each(|(at, part)| self.file.read(at, &mut page[part]))?;
-        let mismatch = || io::Error::other("checksum mismatch");
+        let mismatch = || io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch");
         let unwritten = lock(&self.pages).unwritten.get(&offset).copied();
         if let Some(checksum) = unwritten {
             return checksum.verify(offset, page).then_some(()).ok_or_else(mismatch);
@@ -242,7 +249,26 @@ impl PagedFile {
         tracing::error!(%error, "{damaged}");
         let mut pages = lock(&self.pages);
         pages.found += usize::from(pages.damaged.insert(offset));
+        if is_disk_error(&error) {
+            pages.unreadable.insert(offset, page.len());
+        }
         Err(damaged)
+    }
+
+    /// Reads the unreadable pages again. Those that are intact no longer count as damaged. Returns how many still fail.
+    pub(super) fn retry_unreadable(&self) -> usize {
+        let unreadable = lock(&self.pages).unreadable.clone();
+        for (offset, len) in unreadable {
+            let result = self.read_verified(offset, &mut vec![0; len]);
+            let mut pages = lock(&self.pages);
+            if result.is_ok() {
+                pages.damaged.remove(&offset);
+            }
+            if !result.is_err_and(|error| is_disk_error(&error)) {
+                pages.unreadable.remove(&offset);
+            }
+        }
+        lock(&self.pages).unreadable.len()
     }
 
     /// Writes the checksums of new pages, with one call for each run of adjacent ones.
@@ -317,6 +343,7 @@ impl redb::StorageBackend for PagedFile {
         let mut pages = lock(&self.pages);
         pages.unwritten.insert(offset, checksum);
         pages.damaged.remove(&offset);
+        pages.unreadable.remove(&offset);
         cached.insert(blocks(offset, data.len()));
         Ok(())
     }

@@ -64,7 +64,7 @@ pub(super) fn read_journal_rows(
     position.zip(live.collect()).ok_or_else(unknown)
 }
 
-fn check_schema(own: &TableChanges) -> Result<(), OpenError> {
+pub(super) fn check_schema(own: &TableChanges) -> Result<(), OpenError> {
     let version = own.get(SCHEMA_KEY).and_then(|row| bytes_of(row)?.try_into().ok());
     match version.map(u32::from_le_bytes) {
         Some(SCHEMA_VERSION) => Ok(()),
@@ -87,10 +87,14 @@ pub(super) fn restart_unfinished_birth(file: &GuardedFile) -> Result<(), OpenErr
         return Ok(());
     }
     let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
-    file.read(0, &mut bytes)?;
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    let (header, pages) = bytes.split_at(bytes.len().min(HEADERS_BYTES as usize));
-    if is_zero(&header[..MAGIC_BYTES.min(header.len())]) && is_zero(pages) {
+    // A file with its magic number is not read further, so that a bad sector costs only its page.
+    let magic = &mut bytes[..MAGIC_BYTES.min(len as usize)];
+    if file.read(0, magic).is_err() || !is_zero(magic) {
+        return Ok(());
+    }
+    file.read(0, &mut bytes)?;
+    if is_zero(bytes.get(HEADERS_BYTES as usize..).unwrap_or_default()) {
         file.set_len(0)?;
         file.sync()?;
     }

@@ -23,7 +23,10 @@ impl ClusterControl {
                     Ok(()) => {
                         tracing::warn!(%old, %new, "replacing a member whose store is damaged")
                     }
-                    Err(why) => obstacle = Some(why),
+                    Err(why) => {
+                        tracing::warn!(%old, %new, why, "a member whose store is damaged cannot be replaced yet");
+                        obstacle = Some(why);
+                    }
                 }
             }
             worker.rests(due.len(), obstacle);

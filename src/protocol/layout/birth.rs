@@ -201,8 +201,9 @@ impl fmt::Display for Obstacle {
 pub fn replacement_hint(old: NodeId) -> String {
     format!(
         "The store of member {old} was damaged or outdated, and is kept in `store.damaged-{old}`. This node takes its \
-         place once a majority of the members is up. If they are lost for good, stop it, rename that directory to \
-         `store`, and run `tertulia cluster recover`"
+         place once a majority of the members is up, unless that store had the only copy of a queue (see `tertulia \
+         cluster status`). If the other members are lost for good, stop this node, rename that directory to `store`, and \
+         run `tertulia cluster recover`"
     )
 }
 

@@ -1,7 +1,7 @@
 //! Damage: holes, and what a replica may still claim after it has lost rows [R13].
 
 use super::settle::Settling;
-use super::{Stream, StreamMeta};
+use super::{Place, Stream, StreamMeta};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::op::Change;
@@ -26,6 +26,11 @@ impl Stream {
     #[must_use]
     pub fn holes(&self) -> DotSet {
         self.holes.iter().map(|(_, dot)| *dot).collect()
+    }
+
+    /// The places of the holes, in order.
+    pub fn hole_places(&self) -> impl Iterator<Item = Place> + '_ {
+        self.holes.iter().copied()
     }
 
     /// Gives up those of some messages that still are holes, for all readers. No other replica has them

@@ -6,29 +6,39 @@ use crate::replica::scan::holds_streams;
 use tertulia_base::seams::blocking;
 use tertulia_store::{RowOp, WriteClass};
 
+/// The disk may recover, so only an operator's restart gives such pages up.
+const ONLY_COPY: &str = "the disk fails to read pages that have no other copy; fix the disk, because a restart gives up their rows";
+
 impl Repairer {
-    /// Rebuilds the tables if a damaged page was found. `tried` is the number of damaged pages at the last attempt:
-    /// an attempt reads all tables, so it is repeated only for new damage.
+    /// Rebuilds the tables if a damaged page was found. `tried` has the numbers of damaged and unreadable pages at the
+    /// last attempt: an attempt reads all tables, so it is repeated only when they change.
     ///
     /// Must not run beside [`Repairer::refill_damaged`], which could clear a mark too early.
-    pub(super) async fn rebuild_tables(&self, tried: &mut Option<usize>) {
-        let pending = self.replica.store().pending_damage();
-        if pending.is_none() || pending == *tried {
+    pub(super) async fn rebuild_tables(&self, tried: &mut Option<(usize, usize)>) {
+        let store = self.replica.store().clone();
+        let Some(damaged) = store.pending_damage() else { return };
+        let unreadable = blocking(&**self.replica.spawn(), move || store.retry_unreadable()).await;
+        if tried.replace((damaged, unreadable)) == Some((damaged, unreadable)) {
             return;
         }
-        *tried = pending;
-        match self.try_rebuild().await {
+        match self.try_rebuild(unreadable > 0).await {
             Ok(true) => *tried = None,
             Ok(false) => self.replica.damaged().request_restart(),
             Err(obstacle) => {
-                tracing::error!(obstacle, "the tables have damaged pages: restart this node");
+                tracing::error!(
+                    obstacle,
+                    "the tables have damaged pages, which only a restart can repair now"
+                );
             }
         }
     }
 
     /// `false`: metadata is damaged, which only a start repairs.
-    async fn try_rebuild(&self) -> Result<bool, String> {
+    async fn try_rebuild(&self, is_disk_failing: bool) -> Result<bool, String> {
         let (replica, catalog) = (&self.replica, self.replica.catalog());
+        if is_disk_failing && self.coordinator.layouts().is_alone() {
+            return Err(ONLY_COPY.to_owned());
+        }
         // Only a complete catalog names all streams that may have rows in a range.
         if catalog.is_partial() || catalog.damaged().iter().any(|key| catalog.get(key).is_none()) {
             return Ok(false);
@@ -41,6 +51,9 @@ impl Repairer {
         };
         let mut streams = catalog.streams();
         streams.retain(|stream| survey.ranges.iter().any(|range| range.overlaps(&stream.0)));
+        if is_disk_failing && streams.iter().any(|stream| replica.is_only_copy(*stream)) {
+            return Err(ONLY_COPY.to_owned());
+        }
         for stream in &streams {
             replica.note_damaged(*stream, &"it may have rows in a damaged page");
         }

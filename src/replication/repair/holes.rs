@@ -11,7 +11,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
 
-/// Names asked about in one call.
+/// Messages checked in one call.
 const IDS_MAX: usize = 1_000;
 
 impl Repairer {
@@ -35,7 +35,7 @@ impl Repairer {
         others.retain(|node| *node != replica.node());
         if others.is_empty() {
             // This is the only copy: an operator has to decide about what is lost.
-            return;
+            return self.read_holes_again(stream, cell).await;
         }
         for node in others {
             let Some(theirs) = self.open_at(node, cell, &asked).await else { return };
@@ -47,6 +47,21 @@ impl Repairer {
         if let Ok(given_up @ 1..) = given_up.await {
             tracing::warn!(given_up, stream = %cell.generation,
                 "damaged messages that no other replica has are given up [R13]");
+        }
+    }
+
+    /// Fills the holes that can be read after all, because the read error was transient.
+    async fn read_holes_again(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
+        let places: Vec<_> = cell.decide(|state| state.hole_places().take(IDS_MAX).collect());
+        let mut after = None;
+        loop {
+            let mut left: Vec<_> = places.iter().copied().filter(|it| Some(*it) > after).collect();
+            let read = self.replica.give_found(cell, move || Ok((std::mem::take(&mut left), None)));
+            let Ok(RepairAnswer::Messages(messages, next)) = read.await else { return };
+            if self.take_messages(stream, cell, messages).await.is_err() || next.is_none() {
+                return;
+            }
+            after = next;
         }
     }
 

@@ -69,10 +69,12 @@ impl Repairer {
         }
         // This node's own copy may lack what it voted for.
         let mut from = BTreeMap::from([(replica.node(), PeerCopy::Partial)]);
-        for node in sets.into_keys() {
-            if let Ok(copy) = self.take_over(&stream.anew(), node).await {
-                from.insert(node, copy);
-            }
+        // Twice: the settlement of a keyed message whose window is over only applies to a message that is here.
+        for node in sets.keys().chain(sets.keys()).copied() {
+            match self.take_over(&stream.anew(), node).await {
+                Ok(copy) => from.insert(node, copy),
+                Err(_) => from.remove(&node),
+            };
         }
         if !self.is_all_copied(stream, &from) {
             return Err("too few undamaged replicas respond");
@@ -88,7 +90,10 @@ impl Repairer {
     /// The only copy of a stream goes on with what is intact.
     async fn serve_remains(&self, stream: &StreamRef) -> Result<(), &'static str> {
         let generation = stream.generation;
-        self.begin_refill(stream, Copies::Single, BTreeMap::new()).await?;
+        // During a layout change, new replicas may have what is missing here. They must not take it for settled.
+        let copies =
+            if stream.view.replicas().len() > 1 { Copies::Replicated } else { Copies::Single };
+        self.begin_refill(stream, copies, BTreeMap::new()).await?;
         self.replica.damaged().report_loss();
         let name = settings::name(self.replica.catalog(), generation);
         tracing::error!(name, stream = %generation,

@@ -2,7 +2,7 @@
 
 use super::{Cluster, STREAM};
 use crate::common::eventually::eventually;
-use crate::common::fault_disk::{FaultDisk, SMALL_STORE};
+use crate::common::fault_disk::{FaultDisk, SMALL_STORE, files_of};
 use crate::common::one::{HERE, PASSWORD};
 use crate::common::rows::{offsets_of, stored_rows};
 use crate::common::three::{content, put_queue};
@@ -200,4 +200,45 @@ async fn g18_the_scrubber_finds_damage_under_a_cached_page() {
     node.replication().repairer.scrub_all(ScrubSettings::default()).await;
     assert!(node.has_damaged_pages());
     tokio::time::timeout(PATIENCE, node.must_end()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g18_a_sole_member_loses_nothing_to_a_page_that_is_unreadable_for_a_while() {
+    let mut cluster = with_messages(1).await;
+    cluster.stop_node(0).await;
+    let (disk, image) = (cluster.disks[0].clone(), cluster.disks[0].image());
+    let row = &stored_rows(&image, Table::Sizes)[0];
+    for at in offsets_of(files_of(&image)[0], row) {
+        disk.fail_table_reads_at(at as u64);
+    }
+    cluster.start_node(0).await;
+    let replica = cluster.node(0).replication().coordinator.replica().clone();
+    assert!(replica.cell(STREAM).await.is_err());
+    // The first read counts as three, and each attempt to repair the page adds one.
+    let mut failed = 0;
+    let has_retried = async || {
+        failed += disk.take_failed_reads().bad_sector;
+        failed >= 5
+    };
+    eventually("it keeps trying", PATIENCE, has_retried).await;
+    assert!(replica.store().pending_damage().is_some(), "the page is given up");
+    disk.clear_bad_sectors();
+    eventually("it serves again", PATIENCE, async || replica.is_sound(STREAM)).await;
+    assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g18_a_sole_member_delivers_messages_that_were_unreadable_for_a_while() {
+    let cluster = with_messages(1).await;
+    let node = cluster.node(0);
+    // This drops the cached payloads.
+    node.replication().coordinator.replica().forget(STREAM);
+    let cell = node.replication().coordinator.replica().cell(STREAM).await.unwrap();
+    let holes = || cell.decide(|stream| stream.count_holes());
+    cluster.disks[0].fail_journal_reads(true);
+    assert!(cluster.receive(node).await.unwrap_or_default().is_empty());
+    assert_eq!(holes(), MESSAGES);
+    cluster.disks[0].fail_journal_reads(false);
+    eventually("they are read again", PATIENCE, async || holes() == 0).await;
+    assert_eq!(cluster.receive(node).await.unwrap().len(), MESSAGES);
 }
