@@ -373,6 +373,11 @@ impl Operations {
     ) -> Result<Browsed, ReplicaRefusal> {
         let places: Vec<Place> = found.iter().map(|facts| facts.place).collect();
         let (read, _turn) = self.read_in_turn(stream, places, browse.bytes_max).await;
+        if read.is_empty() && !found.is_empty() {
+            // The first read failed. An empty page without a cursor would look like the end of the queue.
+            self.replica.check_sound(stream.generation)?;
+            return Err(ReplicaRefusal::Stopping);
+        }
         let mut read = read.into_iter();
         let now_ms = self.replica.service().now_ms();
         let mut browsed = Browsed { items: Vec::new(), next: after.filter(|_| !is_end) };

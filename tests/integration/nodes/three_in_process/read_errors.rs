@@ -85,3 +85,12 @@ async fn f23_a_repeated_store_replaces_a_damaged_message() {
     replica.handle(&Request::Store(op)).await.unwrap();
     assert!(stored().is_some());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g22_a_listing_whose_first_read_fails_is_not_empty() {
+    let three = Three::start().await;
+    let node = three.sides().0[0];
+    three.send("one", true).await;
+    three.fail_reads(node, true);
+    assert_ne!(three.browse_at(node).await, Ok(0));
+}
