@@ -238,14 +238,15 @@ impl Cluster {
         match Node::start(self.parts(at), self.settings(at)).await {
             Ok(node) => {
                 self.shared.nodes.borrow_mut()[at] = Some(node.id().0);
+                self.shared.restarting.borrow_mut().remove(&at);
                 self.machines[at].disk.borrow_mut().is_used();
                 self.machines[at].up_ms.set(Some(sim_now().as_millis() as u64));
                 self.shared.note(sim_now(), &format!("{name} up, boot {}", node.boot().0));
                 tokio::task::spawn_local(look_within(&node, self.shared.clone()));
                 let why = tokio::select! {
-                                    why = node.must_end() => Some(why.to_owned()),
-                                    () = self.machines[at].told.notified() => None,
-                () = self.track_membership(at, &node) => None,
+                    why = node.must_end() => Some(why.to_owned()),
+                    () = self.machines[at].told.notified() => None,
+                    () = self.track_membership(at, &node) => None,
                 };
                 match why {
                     Some(why) => {
@@ -314,6 +315,7 @@ impl Cluster {
             machine.member.set(member);
             machine.replaces.set(member);
         }
+        self.shared.restarting.borrow_mut().insert(at);
         machine.is_lost.set(false);
         machine.losing.set(None);
         machine.failing.set(None);
@@ -398,6 +400,7 @@ impl Cluster {
             }
             Fault::Damage { node, place, damage, at_rest: true } if may_rot && running(node) => {
                 self.machines[node].rots.set(Some((place, damage)));
+                self.shared.restarting.borrow_mut().insert(node);
                 self.machines[node].told.notify_waiters();
             }
             Fault::Damage { node, place, damage, .. } if may_lose => {

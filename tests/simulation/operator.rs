@@ -167,6 +167,7 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             let is_done = is_as_wanted && is_sound && is_located(layout, &shared);
             // A member that has just lost its disk needs no order yet: its successor is still starting.
             let is_done = is_done && are_there && sizes.peek().is_none();
+            let is_done = is_done && shared.restarting.borrow().is_empty();
             if is_done && count == wanted && shared.healed.get() {
                 return;
             }

@@ -78,6 +78,8 @@ pub struct Shared {
     pub survivor: Cell<Option<usize>>,
     /// Machines whose process the operator wants restarted.
     pub again: RefCell<BTreeSet<usize>>,
+    /// Machines whose node has yet to start again, and may then find its store unusable.
+    pub restarting: RefCell<BTreeSet<usize>>,
     /// Whether a majority of the clocks stays right.
     pub has_good_clocks: Cell<bool>,
     /// Whether all scenarios run, instead of the half that the seed selects.
