@@ -16,7 +16,7 @@ impl ClusterControl {
             // With jitter, as it is enough that one member gives the order.
             tokio::time::sleep(HANDOVER_PAUSE + Duration::from_millis(self.rng.below(500))).await;
             worker.begins();
-            let (due, mut obstacle) = (self.due_replacements(), None);
+            let (due, mut error) = (self.due_replacements(), None);
             for (old, new) in due.iter().copied() {
                 // Never with `accept_loss`: giving up data is an operator's decision.
                 match self.turn(LayoutOrder::Replace { old, new, zone: None }).await {
@@ -25,11 +25,11 @@ impl ClusterControl {
                     }
                     Err(why) => {
                         tracing::warn!(%old, %new, why, "a member whose store is damaged cannot be replaced yet");
-                        obstacle = Some(why);
+                        error = Some(why);
                     }
                 }
             }
-            worker.rests(due.len(), obstacle);
+            worker.rests(due.len(), error);
         }
     }
 

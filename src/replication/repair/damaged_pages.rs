@@ -24,9 +24,9 @@ impl Repairer {
         match self.try_rebuild(unreadable > 0).await {
             Ok(true) => *tried = None,
             Ok(false) => self.replica.damaged().request_restart(),
-            Err(obstacle) => {
+            Err(reason) => {
                 tracing::error!(
-                    obstacle,
+                    reason,
                     "the tables have damaged pages, which only a restart can repair now"
                 );
             }

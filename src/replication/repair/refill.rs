@@ -35,8 +35,8 @@ impl Repairer {
                 // The stream is deleted, and its rows with it.
                 None => self.forget_damage(generation).await,
             };
-            if let Err(obstacle) = step {
-                tracing::debug!(obstacle, stream = %generation, "a damaged stream has to wait");
+            if let Err(reason) = step {
+                tracing::debug!(reason, stream = %generation, "a damaged stream has to wait");
             }
         }
     }
@@ -104,7 +104,7 @@ impl Repairer {
     /// Prepares a damaged stream to take in another store's copy, if that is undamaged. For `recover`.
     ///
     /// # Errors
-    /// The obstacle, as a text for operators.
+    /// The reason, as a text for operators.
     pub async fn salvage_for(&self, stream: &StreamRef, other: NodeId) -> Result<(), &'static str> {
         if !self.replica.damaged().has(stream.generation) {
             return Ok(());

@@ -31,7 +31,7 @@ const MESSAGES_PER_READ: usize = 32;
 /// Other rows read at a time, and rows per commit.
 const ROWS_PER_STEP: usize = 1_024;
 
-/// The obstacle, as a text for operators.
+/// The reason, as a text for operators.
 type Outcome<T = ()> = Result<T, &'static str>;
 
 /// Whether other replicas will supply what is missing afterwards.
