@@ -813,8 +813,16 @@ impl Three {
     }
 
     pub async fn purge_at(&self, node: usize) -> Result<Option<u64>, ReplicaRefusal> {
+        self.purge_as(node, SubscriptionId::QUEUE).await
+    }
+
+    pub async fn purge_as(
+        &self,
+        node: usize,
+        reader: SubscriptionId,
+    ) -> Result<Option<u64>, ReplicaRefusal> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.finished(operations.purge(&stream.anew(), SubscriptionId::QUEUE)).await
+        self.finished(operations.purge(&stream.anew(), reader)).await
     }
 
     /// The digest of the stream at each node.

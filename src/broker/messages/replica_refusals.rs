@@ -65,6 +65,8 @@ impl Messaging {
             op::ReplicaRefusal::StaleSet => {
                 Refusal::Overloaded { why: "the subscriptions keep changing" }
             }
+            // A replica that was away may not know the subscription yet.
+            op::ReplicaRefusal::NoReader if self.has_subscription(address) => CHANGED,
             op::ReplicaRefusal::NoReader => Refusal::SubscriptionNotFound,
             op::ReplicaRefusal::Behind => Refusal::Overloaded { why: "a replica is catching up" },
             op::ReplicaRefusal::Damaged => Refusal::Overloaded {
@@ -79,6 +81,15 @@ impl Messaging {
                 tracing::error!(%refusal, "a replica refused an operation of this node");
                 Refusal::NotEnoughReplicas { outcome: Outcome::NotStored }
             }
+        }
+    }
+
+    fn has_subscription(&self, address: &Address) -> bool {
+        let Address::Subscription(name) = address else { return false };
+        let (topic, name) = name.split_once('/').unwrap_or_default();
+        match (TopicName::parse(topic), SubscriptionName::parse(name)) {
+            (Ok(topic), Ok(name)) => self.catalog.subscription(&topic, &name).is_some(),
+            _ => false,
         }
     }
 
@@ -118,10 +129,7 @@ impl Messaging {
                 let (topic, name) = name.split_once('/').unwrap_or_default();
                 self.records.confirm(&RecordKey::new(Kind::Topic, topic)).await.is_err()
                     || self.records.confirm(&RecordKey::subscription(topic, name)).await.is_err()
-                    || match (TopicName::parse(topic), SubscriptionName::parse(name)) {
-                        (Ok(topic), Ok(name)) => self.catalog.subscription(&topic, &name).is_some(),
-                        _ => false,
-                    }
+                    || self.has_subscription(address)
             }
         };
         match address {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{
-    Answer, ReplicaRefusal, Request, SettleAction, SettleItem, SubscriptionOp,
+    Answer, QuorumOutcome, ReplicaRefusal, Request, SettleAction, SettleItem, SubscriptionOp,
 };
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::{MessageId, Place};
@@ -87,24 +87,26 @@ impl Operations {
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaRefusal> {
         let mut seen = self.seen(stream).await.ok_or(ReplicaRefusal::Overloaded)?;
-        let mut count = 0;
+        // One replica that has purged is enough for repair to settle the messages everywhere [R30].
+        let (mut count, mut may_have_purged) = (0, false);
         loop {
             let op = SubscriptionOp::Purge(reader, seen.clone());
             let request = Request::Subscription(stream.header(), op);
             let (tally, refusal, most) = self.count(stream, request).await;
             count = most.max(count);
+            may_have_purged |= tally.outcome() != Some(QuorumOutcome::NotStored);
             match refusal {
                 _ if tally.reached() => return Ok(Some(count)),
                 // Repair brings the replica what it lacks within a second or so.
                 Some(ReplicaRefusal::Behind) if stream.deadline.left() > BEHIND_PAUSE => {
                     tokio::time::sleep(BEHIND_PAUSE).await;
-                    let now = self.seen(stream).await.ok_or(ReplicaRefusal::Overloaded)?;
+                    let Some(now) = self.seen(stream).await else { return Ok(None) };
                     // Without keyed messages that were settled and forgotten meanwhile [F1].
                     let remembered = seen.intersection(&now);
                     seen = seen.numbered();
                     seen.merge(&remembered);
                 }
-                Some(refusal) if tally.refused() => return Err(refusal),
+                Some(refusal) if !may_have_purged => return Err(refusal),
                 _ => return Ok(None),
             }
         }

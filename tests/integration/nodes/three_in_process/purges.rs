@@ -33,3 +33,15 @@ async fn f1_a_purge_does_not_wait_for_a_key_that_is_forgotten_meanwhile() {
     let (purged, ()) = tokio::join!(three.purge_at(0), forgetting);
     assert_eq!(purged, Ok(Some(0)), "it has seen the message, and nobody had it any more");
 }
+
+/// One replica purges, one rejects the request, and one is down. Repair will spread the purge.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r30_a_purge_that_one_replica_applied_is_not_reported_as_rejected() {
+    let reader = tertulia_base::ids::SubscriptionId([1; 16]);
+    let three = Three::topic().await;
+    three.kill(2);
+    three.put_set_at(0, 1, &[reader]).await;
+    three.revive(2).await;
+    three.kill(1);
+    assert_eq!(three.purge_as(0, reader).await, Ok(None));
+}
