@@ -415,15 +415,16 @@ fn seeds() {
     assert!(count < SEEDS || points.values().all(|times| *times > 0), "{points:?}");
 }
 
-/// Seeds beyond the usual ones, which met rare failures: a purge that only one replica applied (331), a change that
-/// waits for members that are lost (1415), and a folder from before its node joined (1613).
+/// Seeds beyond the usual ones, which met rare failures: a purge that only one replica applied (331), a keyed
+/// publish at a node with an outdated layout (459), a change that waits for members that are lost (1415), and a
+/// folder from before its node joined (1613).
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn seeds_that_once_failed() {
     if number("SIM_SEED").is_some() {
         return;
     }
-    for seed in [331, 1_415, 1_613] {
+    for seed in [331, 459, 1_415, 1_613] {
         let report = apart(seed, &[]);
         assert!(report.wrong.is_empty(), "{report:#?}");
     }

@@ -192,7 +192,10 @@ impl Operations {
             return true;
         }
         let ask = |peer| async move { self.learn_later_set(cell, peer).await.is_ok() };
-        self.repairer.ask_covering(stream, &cell.set_confirmed, Instant::now(), ask).await
+        // A read quorum is not enough. One of two replicas is one by itself, also when a third has joined in its absence
+        // and the other two have changed the set.
+        let is_quorum = tertulia_protocol::quorum::reached;
+        self.repairer.ask_quorum(stream, &cell.set_confirmed, Instant::now(), is_quorum, ask).await
     }
 
     async fn learn_later_set(

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{COMPARE_PERIOD, COMPARE_SLOTS_PERIOD, COMPARE_STREAMS_MAX};
 use tertulia_base::roster::{Roster, Worker};
+use tertulia_protocol::layout::view::View;
 use tertulia_protocol::op::ReplicaRefusal;
 use tertulia_protocol::quorum::covers;
 use tokio::sync::Mutex;
@@ -171,7 +172,7 @@ impl Repairer {
             matches!(copy, Ok((PeerCopy::Whole, _)))
         };
 
-        self.ask_covering(stream, &cell.confirmed, began, ask).await
+        self.ask_quorum(stream, &cell.confirmed, began, covers, ask).await
             || !failed.load(Ordering::Relaxed)
     }
 
@@ -194,15 +195,14 @@ impl Repairer {
         answers.into_iter().collect()
     }
 
-    /// Asks the other replicas until those that answered are a read quorum, with this node:
-    /// no majority is without one of them. One round serves all callers that waited when it
-    /// began; `last` has that time.
-    pub(crate) async fn ask_covering<F: Future<Output = bool> + Send>(
+    /// Asks the other replicas until `is_quorum` holds for this node and those that have responded. One round serves
+    /// all callers that waited when it began; `last` has that time.
+    pub(crate) async fn ask_quorum<F: Future<Output = bool> + Send>(
         &self,
         stream: &StreamRef,
         last: &Mutex<Option<Instant>>,
         began: Instant,
-
+        is_quorum: fn(&View, &BTreeSet<NodeId>) -> bool,
         ask: impl Fn(NodeId) -> F + Sync,
     ) -> bool {
         let mut last = last.lock().await;
@@ -215,7 +215,7 @@ impl Repairer {
         let mut asked: FuturesUnordered<_> =
             others.map(|peer| async move { (peer, ask(peer).await) }).collect();
         let mut voters = BTreeSet::from([me]);
-        while !covers(&stream.view, &voters) {
+        while !is_quorum(&stream.view, &voters) {
             match asked.next().await {
                 Some((peer, true)) => _ = voters.insert(peer),
                 Some((_, false)) => {}
