@@ -221,9 +221,18 @@ impl ClusterControl {
             }
         }
         let is_copied = self.repairer.is_all_copied(&stream, &done)
+            && !self.awaits_repair(&stream, &done)
             && (is_idle || self.are_others_intact(&stream, told).await);
         // A stream that was deleted meanwhile needs no copies.
         is_copied || self.coordinator.stream_of(stream.generation).is_none()
+    }
+
+    /// Whether this node's copy is damaged, and can be repaired before its set of replicas shrinks [R2].
+    fn awaits_repair(&self, stream: &StreamRef, copied: &BTreeMap<NodeId, PeerCopy>) -> bool {
+        let [old, new] = stream.view.sets() else { return false };
+        new.len() < old.len()
+            && old.iter().all(|node| copied.contains_key(node))
+            && self.coordinator.replica().damaged().has(stream.generation)
     }
 
     /// Before a new replica takes over from one that still responds, the replicas that stay read their copies back
