@@ -137,7 +137,8 @@ impl Replica {
         // Repair pulls it from a replica that has it undamaged.
         if cell.decide(|stream| stream.note_hole(place)) {
             self.unrepaired().note(cell.generation);
-            tracing::error!(stream = %cell.generation, dot = %place.1,
+            let name = super::settings::name(self.catalog(), cell.generation);
+            tracing::error!(name, stream = %cell.generation, dot = %place.1,
                 "a message does not open: its row is damaged [R13]");
         }
     }
