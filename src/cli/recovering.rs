@@ -143,7 +143,7 @@ async fn make_own(
     }
     let (node, unreadable) = copy.recover(parts).await.map_err(|error| ends(error.into()))?;
     let mut done = format!(
-        "\nIt is a cluster of its own now, of node {node}. Start it. Empty the data folders of the other nodes, also \
+        "\nIt is a cluster of its own now, of node {node}. Start it, and check that nothing is missing. Then empty the data folders of the other nodes, also \
          where that was done before this, start them, and have them join.\n"
     );
     if !unreadable.is_empty() {

@@ -30,8 +30,9 @@ use tertulia_protocol::layout::members::Layout;
 use tertulia_protocol::op::{Reply, Request};
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
 use tertulia_replication::Replication;
+use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
-use tertulia_replication::repair::{RepairAnswer, RepairError};
+use tertulia_replication::repair::{RepairAnswer, RepairError, Repairer};
 use tertulia_replication::replica::damaged::Damaged;
 use tertulia_replication::replica::timers::Timers;
 use tertulia_replication::replica::{Replica, ReplicaParts};
@@ -151,6 +152,7 @@ impl StoreOpener<'_> {
     /// Opens the store of another member. `known`: the records of the node that takes it in.
     fn open(&self, file: Arc<dyn Disk>, known: Arc<Catalog>) -> Result<Other, StartError> {
         let Self { keys, settings, clock, spawn } = self;
+        Store::open(file.clone(), &settings.store)?.find_damaged_pages();
         let open = Store::open(file, &settings.store)?;
         let (identity, stamp) = identity(&open, keys, settings)?;
         let records = Catalog::open(|table, from, to, most| open.scan(table, from, to, most));
@@ -193,6 +195,7 @@ pub async fn take_in(
     let keys = Keys::derive(&parts.secret, &settings.cluster.name);
     let (clock, spawn) = (parts.clock.clone(), parts.spawn.clone());
     let opener = StoreOpener { keys, settings, clock, spawn };
+    Store::open(parts.disk.clone(), &settings.store)?.find_damaged_pages();
     // Read before the node starts, because it forgets them then.
     let deleted = tombstones(parts.disk.clone(), &settings.store)?;
     let node = Node::start(parts, unseen(settings)).await?;
@@ -343,6 +346,19 @@ async fn begin_subscriptions(node: &Node, taken: &mut TakenIn) {
     }
 }
 
+/// Either copy of a stream may be damaged, and still have the only intact copy of a message.
+async fn salvage_both(
+    repairer: &Repairer,
+    stream: &StreamRef,
+    other: &Other,
+) -> Result<(), &'static str> {
+    let RepairSource { replica, has_lost } = &other.source;
+    if *has_lost || replica.cell(stream.generation).await.is_err() {
+        repairer.salvage_source(stream, replica).await?;
+    }
+    repairer.salvage_for(stream, other.node).await
+}
+
 /// Compares every queue and topic with the other copy, and takes in what this one lacks.
 async fn take_messages(rooms: &Replication, other: &Other, taken: &mut TakenIn) {
     let Replication { coordinator, repairer, .. } = rooms;
@@ -356,8 +372,7 @@ async fn take_messages(rooms: &Replication, other: &Other, taken: &mut TakenIn) 
         let Some(compared) = coordinator.stream_of(stream) else { continue };
         let Some((key, _)) = replica.catalog().stream_by_generation(stream) else { continue };
         let before = count(stream).await;
-        // A stream that is damaged here is copied from the other store.
-        if let Err(why) = repairer.salvage_for(&compared, other.node).await {
+        if let Err(why) = salvage_both(repairer, &compared, other).await {
             taken.left_out.push(format!("{}: {why}", shown(&key)));
             continue;
         }

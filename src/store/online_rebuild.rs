@@ -8,7 +8,7 @@ use super::paged_file::BLOCK;
 use super::queue::Flush;
 use super::rebuild::{self, LostRange};
 use super::writer::WriterCommand;
-use super::{Store, StoreClosed, Table};
+use super::{OpenStore, Store, StoreClosed, Table};
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
@@ -74,6 +74,14 @@ impl RebuildJob {
         }
         let _ = self.done.send(!is_outdated);
         Ok(())
+    }
+}
+
+impl OpenStore {
+    /// Reads all tables, so that the next open rebuilds those that have damaged pages. Blocks for long.
+    pub fn find_damaged_pages(&self) {
+        // Whatever ends the walk early has been recorded, or fails the next open.
+        let _ = without_panic(|| rebuild::survey(&self.rows.snapshot()?));
     }
 }
 

@@ -4,8 +4,8 @@
 use super::salvage::Copies;
 use super::{PeerCopy, RepairAnswer, RepairRequest, Repairer};
 use crate::quorum::coordinator::StreamRef;
-use crate::replica::damaged::{Stage, mark};
-use crate::replica::settings;
+use crate::replica::damaged::Stage;
+use crate::replica::{Replica, settings};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
@@ -117,6 +117,21 @@ impl Repairer {
         self.finish_refill(stream.generation).await
     }
 
+    /// Makes the intact messages of a damaged stream in another member's store readable. For `recover`.
+    ///
+    /// # Errors
+    /// The reason, as a text for operators.
+    pub async fn salvage_source(
+        &self,
+        stream: &StreamRef,
+        source: &Replica,
+    ) -> Result<(), &'static str> {
+        let set = settings::subscriptions(self.replica.catalog(), stream.generation);
+        self.salvage(source, stream, Copies::Replicated, set.unwrap_or_default()).await?;
+        source.damaged().forget(stream.generation);
+        Ok(())
+    }
+
     /// The subscription sets of those nodes that respond. A damaged replica does not.
     async fn sets_at(
         &self,
@@ -142,9 +157,7 @@ impl Repairer {
     ) -> Result<(), &'static str> {
         let decided = settings::subscriptions(self.replica.catalog(), stream.generation);
         let newest = sets.into_values().chain(decided).max_by_key(|set| set.version);
-        // The mark is durable first: from now on this replica may know less than it has voted for.
-        self.replica.write(mark(stream.generation)).await?;
-        self.salvage(stream, copies, newest.unwrap_or_default()).await
+        self.salvage(&self.replica, stream, copies, newest.unwrap_or_default()).await
     }
 
     async fn finish_refill(&self, generation: Generation) -> Result<(), &'static str> {

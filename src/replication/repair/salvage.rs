@@ -7,6 +7,7 @@
 use super::Repairer;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
+use crate::replica::damaged::mark;
 use crate::replica::rows::{
     self, TAG, delete, identity_key, mark_key, marked_dot, message_key, open_key, open_of,
     place_of, put, reason_of, set_key, sized_name, sizes_key,
@@ -44,14 +45,17 @@ pub(super) enum Copies {
 }
 
 impl Repairer {
-    /// Rewrites a damaged stream's rows and reloads it. `set` is used if a topic has lost its own.
+    /// Rewrites a replica's rows of a damaged stream and reloads it. `set` is used if a topic has lost its own.
     pub(super) async fn salvage(
         &self,
+        replica: &Replica,
         stream: &StreamRef,
         copies: Copies,
         set: SubscriptionSet,
     ) -> Outcome {
-        let (replica, generation) = (&*self.replica, stream.generation);
+        let generation = stream.generation;
+        // The mark is durable first: from now on this replica may know less than it has voted for.
+        replica.write(mark(generation)).await?;
         let _exclusive = self.rewriting.lock().await;
         let (kind, _) = replica.bounds(generation).ok_or("it is deleted")?;
         replica.loaded.keep_drawn(generation);
@@ -234,8 +238,8 @@ impl<'a> Inventory<'a> {
         );
         let Some(kept) = kept else { return self.holes.push(place) };
         // A keyed message stays under the stamp that this replica saw first.
-        if let Some(mark) = Mark::of(&kept) {
-            ops.push(put(Table::Marks, mark_key(stream, dot), &Mark { hlc, ..mark }));
+        if let Some(timers) = Mark::of(&kept) {
+            ops.push(put(Table::Marks, mark_key(stream, dot), &Mark { hlc, ..timers }));
         }
         if let Some(id) = unidentified {
             let identity = Identity { hlc, ..Identity::of(id, &kept.envelope) };
