@@ -99,9 +99,9 @@ def test_recovery_takes_the_intact_messages_of_two_damaged_copies(sandbox, clust
 def test_the_time_of_the_last_scrub_is_shown_and_survives_a_restart(sandbox):
     node = sandbox.node(STORE__SCRUB_INTERVAL_SECONDS=1).start()
     node.register("alice")
-    wait_until("a pass has ended", lambda: members(node)[0]["scrubbed_at"])
+    wait_until("a pass has ended", lambda: members(node)[0].get("scrubbed_at"))
     node.stop()
     del node.settings["STORE__SCRUB_INTERVAL_SECONDS"]
     node.start()
-    wait_until("the time is loaded", lambda: members(node)[0]["scrubbed_at"])
+    wait_until("the time is loaded", lambda: members(node)[0].get("scrubbed_at"))
     node.wait_for_metric("tertulia_scrub_last_pass_timestamp_seconds", 1, "alice")

@@ -77,7 +77,8 @@ pub struct MemberView {
     pub damaged: bool,
     /// Queues and topics that its scrubber has yet to read in the current pass; 0 between passes.
     pub scrub_remaining: i32,
-    /// When its scrubber last finished reading all its data; `null` before the first pass.
+    /// When its scrubber last finished reading all its data; absent before the first pass.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub scrubbed_at: Option<Time>,
 }
 
