@@ -86,7 +86,7 @@ async fn r8_g18_g19_damaged_rows_of_every_table_stop_nothing_and_are_copied_anew
     fill_tables(&load).await;
     let clients = load.begin(MIXED);
     restart_damaged(&mut cluster, &[Node, Records, Acceptors, Messages], 2).await;
-    is_told(&mut cluster, &load, "rows about users", "tertulia_metadata_damaged").await;
+    is_told(&mut cluster, &load, "tables were found damaged", "tertulia_metadata_damaged").await;
     let mut windows = vec![Window::of_work(&load, "damaged metadata".to_owned(), WORK).await];
     let of_streams = [Streams, Sizes, Grants, Attempts, Open, Marks, Identities];
     restart_damaged(&mut cluster, &of_streams, 10).await;
