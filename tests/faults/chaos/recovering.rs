@@ -175,6 +175,8 @@ async fn r4_g17_three_older_copies_never_go_on_by_themselves_in_whatever_order_t
         cluster.kill_all();
         for (at, copy) in copies.iter().enumerate() {
             write_store(&cluster.store(at), copy);
+            // With this file, the older ones would set their stores aside and wait instead of exiting.
+            drop(std::fs::remove_file(cluster.folder(at).join("data/member")));
         }
         for at in order {
             cluster.begin(at);
