@@ -85,7 +85,7 @@ pub enum MemberState {
     Clustered(MemberFile),
     /// It is the only member, or has left.
     Standalone,
-    /// It is no member yet, or has not found the others.
+    /// It is not a member yet, or has no peer addresses.
     Pending,
 }
 

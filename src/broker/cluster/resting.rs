@@ -83,7 +83,7 @@ impl ClusterControl {
         self.turn(LayoutOrder::Locate { node, zone }).await
     }
 
-    /// Gives an order on behalf of the cluster itself.
+    /// Requests a layout change on behalf of the cluster.
     pub(super) async fn turn(&self, order: LayoutOrder) -> Result<(), String> {
         let ordered = Ordered { order, accepts_loss: false, is_dry: false };
         let done = self.order_layout(ordered).await;

@@ -65,7 +65,7 @@ impl Messaging {
             op::ReplicaRefusal::StaleSet => {
                 Refusal::Overloaded { why: "the subscriptions keep changing" }
             }
-            // A replica that was away may not know the subscription yet.
+            // A replica that was down may not have the subscription yet.
             op::ReplicaRefusal::NoReader if self.has_subscription(address) => CHANGED,
             op::ReplicaRefusal::NoReader => Refusal::SubscriptionNotFound,
             op::ReplicaRefusal::Behind => Refusal::Overloaded { why: "a replica is catching up" },

@@ -69,7 +69,7 @@ impl Repairer {
         }
         // This node's own copy may lack what it voted for.
         let mut from = BTreeMap::from([(replica.node(), PeerCopy::Partial)]);
-        // Twice: the settlement of a keyed message whose window is over only applies to a message that is here.
+        // Two passes: once its window has expired, a settlement only applies to a message already pulled.
         for node in sets.keys().chain(sets.keys()).copied() {
             match self.take_over(&stream.anew(), node).await {
                 Ok(copy) => from.insert(node, copy),
