@@ -21,12 +21,12 @@ macro_rules! files {
 /// takes longer over each request than over the code.
 const MODULES: &[(&str, &str)] = files! {
     "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "state.js" "api.js" "text.js"
-    "source.js" "parts.js" "curves.js" "forms.js" "cluster.js" "send.js" "settings.js" "sign-in.js"
-    "transfer.js" "backlogs.js" "credentials.js" "message.js" "overview.js" "people.js" "dead.js"
-    "messages.js" "queue.js" "topic.js" "main.js"
+    "source.js" "components.js" "charts.js" "forms.js" "cluster.js" "send.js" "settings.js"
+    "sign-in.js" "transfer.js" "stats.js" "credentials.js" "message.js" "overview.js" "users.js"
+    "dead-letters.js" "messages.js" "queue.js" "topic.js" "main.js"
 };
 /// Served as one, `all.css`.
-const STYLES: &[(&str, &str)] = files! { "base.css" "parts.css" };
+const STYLES: &[(&str, &str)] = files! { "base.css" "components.css" };
 /// Served as they are.
 const OTHERS: &[(&str, &str)] = files! {
     "icon.svg" "index.html" "vendor/hooks.js" "vendor/htm.LICENSE" "vendor/htm.js"

@@ -8,39 +8,40 @@ from pathlib import Path
 from harness import ROOT
 
 FILES = ROOT / "src/api/console"
-BYTES_MAX = 150_000
+MAX_BYTES = 150_000
 
 
 def test_every_text_is_translated_and_used():
-    """Each key has both languages with the same places, and is used. The type check finds keys that are missing."""
+    """Each key is used and has the same placeholders in both languages. The type check catches missing keys."""
     string = r'''(?:"[^"]*"|'[^']*')'''
     text = rf"({string}(?:\s*\+\s*{string})*)"
     source = "".join(file.read_text() for file in FILES.glob("*.js") if not file.name.startswith("texts-"))
     tables = "".join(file.read_text() for file in FILES.glob("texts-*.js"))
     entries = re.findall(rf'^  "?([\w.-]+)"?: \[\s*{text},\s*{text},?\s*\],$', tables, re.M)
     keys = {key for key, _, _ in entries}
-    assert len(keys) == len(re.findall(r"^  \S+: ", tables, re.M)), "a key is there twice, or lacks a language"
-    # A key may also be put together, of a word of the console or of the API.
+    assert len(keys) == len(re.findall(r"^  \S+: ", tables, re.M)), "a key is duplicated or lacks a translation"
+    # Keys can also be built at runtime from a string in the console or a value in the API.
     api = (ROOT / "openapi/tertulia.json").read_text()
-    words = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
-    # The values of a setting that is an enum are labeled `SETTING.VALUE`.
+    values = set(re.findall(r'"([\w-]+)"', source)) | set(re.findall(r'[`"]([\w-]+)(?=[`"])', api))
+    # The values of an enum setting are labeled `SETTING.VALUE`.
     schemas = json.loads(api)["components"]["schemas"]
     choices = {f"{name}.{value}" for name, setting in schemas["QueueConfig"]["properties"].items()
                for part in setting.get("allOf", []) for value in schemas[part["$ref"].rpartition("/")[2]]["enum"]}
     for key, english, spanish in entries:
-        places = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
-        assert places[0] == places[1] and english.count("|") == spanish.count("|"), f"{key}: the languages differ"
+        placeholders = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
+        assert placeholders[0] == placeholders[1], f"{key}: the placeholders differ"
+        assert english.count("|") == spanish.count("|"), f"{key}: the plural forms differ"
         head, _, tail = key.partition(".")
-        by_tail = tail in words and (f"`{head}.${{" in source or f'named("{head}"' in source)
-        by_head = head in words and (f"}}.{tail}`" in source or (not tail and "t(kind)" in source))
-        assert f'"{key}"' in source or by_tail or by_head or key in choices, f"{key}: nothing uses this text"
+        by_tail = tail in values and (f"`{head}.${{" in source or f'enumLabel("{head}"' in source)
+        by_head = head in values and (f"}}.{tail}`" in source or (not tail and "t(kind)" in source))
+        assert f'"{key}"' in source or by_tail or by_head or key in choices, f"{key}: unused text"
     assert keys
 
 
 def test_files_are_small():
     files = [file for file in FILES.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
     size = sum(len(gzip.compress(file.read_bytes())) for file in files)
-    assert size < BYTES_MAX, f"the console has {size} bytes compressed"
+    assert size < MAX_BYTES, f"the console is {size} bytes compressed"
     for file in files:
         name, lines = file.relative_to(FILES).as_posix(), file.read_text().splitlines()
         assert name.startswith("vendor/") or (len(lines) < 500 and max(map(len, lines)) <= 120), f"{name} is too long"

@@ -1,15 +1,15 @@
-// The only way to the broker. Method and path select the types of the OpenAPI document.
-import { beat, setSession, state, update } from "./state.js";
-/** @import { Answer, Method, Options, Path } from "tertulia-calls" */
+// The API client. Request and response types are derived from the OpenAPI document by method and path.
+import { emitTick, setSession, state, update } from "./state.js";
+/** @import { Method, Options, Path, ResponseBody } from "tertulia-calls" */
 /** @import { Problem } from "tertulia-api" */
 
-const ANSWER_MS = 30_000;
-/** Counts come every two seconds, so a stream that is silent for this long is broken. */
-const SILENCE_MS = 15_000;
-const PAUSE_MAX_MS = 10_000;
+const REQUEST_TIMEOUT_MS = 30_000;
+/** Stats arrive every two seconds, so a stream that is idle for this long is broken. */
+const STREAM_IDLE_TIMEOUT_MS = 15_000;
+const MAX_BACKOFF_MS = 10_000;
 
-/** The broker has said no, or nothing. */
-export class Refusal extends Error {
+/** An error response from the broker, or a network failure. */
+export class ApiError extends Error {
   /** @param {Pick<Problem, "code"> & Partial<Problem>} problem */
   constructor(problem) {
     super(problem.detail ?? problem.code);
@@ -18,7 +18,7 @@ export class Refusal extends Error {
 }
 
 /** @param {unknown} error */
-export const codeOf = (error) => (error instanceof Refusal ? error.problem.code : undefined);
+export const codeOf = (error) => (error instanceof ApiError ? error.problem.code : undefined);
 
 /**
  * @param {string} method @param {string} pattern @param {AbortSignal} abort
@@ -26,9 +26,9 @@ export const codeOf = (error) => (error instanceof Refusal ? error.problem.code 
  */
 async function request(method, pattern, abort, { path = {}, query = {}, header, body }) {
   const { token } = state;
-  const given = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
-  const address = pattern.replace(/{(\w+)}/g, (_, name) => encodeURIComponent(path[name] ?? ""));
-  const answer = await fetch(address + (given.length ? `?${new URLSearchParams(given)}` : ""), {
+  const params = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
+  const url = pattern.replace(/{(\w+)}/g, (_, name) => encodeURIComponent(path[name] ?? ""));
+  const response = await fetch(url + (params.length ? `?${new URLSearchParams(params)}` : ""), {
     method: method.toUpperCase(),
     headers: {
       ...header,
@@ -36,40 +36,41 @@ async function request(method, pattern, abort, { path = {}, query = {}, header, 
       ...(body ? { "content-type": "application/json" } : {}),
     },
     body: body ? JSON.stringify(body) : undefined,
-    // Without credentials of its own the browser does not ask for a password after a 401.
+    // Omitting credentials stops the browser from showing its password prompt after a 401.
     credentials: "omit",
     cache: "no-store",
     signal: abort,
   }).catch(unreachable);
-  if (answer.ok) return answer;
-  const problem = await answer.json().catch(unreachable);
+  if (response.ok) return response;
+  const problem = await response.json().catch(unreachable);
   if (problem.code === "unauthenticated" && token && token === state.token) setSession(undefined, true);
-  throw new Refusal(problem);
+  throw new ApiError(problem);
 }
 
 /** @returns {never} */
 function unreachable() {
-  throw new Refusal({ code: "unreachable" });
+  throw new ApiError({ code: "unreachable" });
 }
 
 /**
  * @template {Method} M
  * @template {Path<M>} P
  * @param {M} method @param {P} path @param {Options<M, P>} options
- * @returns {Promise<Answer<M, P>>}
+ * @returns {Promise<ResponseBody<M, P>>}
  */
 export async function call(method, path, options) {
-  const answer = await request(method, path, AbortSignal.timeout(ANSWER_MS), /** @type {object} */ (options));
-  const text = await answer.text().catch(unreachable);
+  const timeout = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+  const response = await request(method, path, timeout, /** @type {object} */ (options));
+  const text = await response.text().catch(unreachable);
   return text ? JSON.parse(text) : /** @type {any} */ (undefined);
 }
 
 /**
- * Follows a list through at most `pages` pages.
+ * Fetches up to `pages` pages of a paginated list.
  * @template T
  * @param {(cursor?: string) => Promise<{items: T[], next_cursor?: string}>} page @param {number} pages
  */
-export async function gather(page, pages = 20) {
+export async function fetchPages(page, pages = 20) {
   let { items, next_cursor: cursor } = await page();
   while (cursor && --pages > 0) {
     const next = await page(cursor);
@@ -78,61 +79,67 @@ export async function gather(page, pages = 20) {
   return { items, more: Boolean(cursor) };
 }
 
-/** Waits, but not beyond `abort`. @param {number} ms @param {AbortSignal} abort @returns {Promise<unknown>} */
-export function pause(ms, abort) {
+/**
+ * Resolves after `ms`, or as soon as `abort` fires.
+ * @param {number} ms @param {AbortSignal} abort @returns {Promise<unknown>}
+ */
+export function sleep(ms, abort) {
   return new Promise((resolve) => {
-    const end = () => (clearTimeout(timer), abort.removeEventListener("abort", end), resolve(undefined));
-    const timer = setTimeout(end, abort.aborted ? 0 : ms);
-    abort.addEventListener("abort", end);
+    const finish = () => (clearTimeout(timer), abort.removeEventListener("abort", finish), resolve(undefined));
+    const timer = setTimeout(finish, abort.aborted ? 0 : ms);
+    abort.addEventListener("abort", finish);
   });
 }
 
 /** @param {string} block One server-sent event. */
-function takeEvent(block) {
+function handleEvent(block) {
   const field = (/** @type {string} */ name) =>
     block.split("\n").filter((line) => line.startsWith(`${name}:`)).map((line) => line.slice(name.length + 1).trim());
   const [name] = field("event");
   if (name === "cluster") update({ cluster: JSON.parse(field("data").join("\n")) });
-  if (name === "counts") {
+  if (name === "stats") {
     update({ totals: JSON.parse(field("data").join("\n")), connection: "live" });
-    beat();
-  }
-}
-
-/** Reads the event stream to its end. `EventSource` cannot send the token. @param {AbortSignal} abort */
-async function readEvents(abort) {
-  const silence = new AbortController();
-  const watch = () => setTimeout(() => silence.abort(), SILENCE_MS);
-  let timer = watch();
-  try {
-    const path = /** @satisfies {Path<"get">} */ ("/v1/events");
-    const { body } = await request("get", path, AbortSignal.any([abort, silence.signal]), {});
-    const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
-    let rest = "";
-    for (let part = await reader?.read(); part && !part.done; part = await reader?.read()) {
-      clearTimeout(timer);
-      timer = watch();
-      const blocks = (rest + part.value.replaceAll("\r", "")).split("\n\n");
-      rest = blocks.pop() ?? "";
-      blocks.forEach(takeEvent);
-    }
-  } finally {
-    clearTimeout(timer);
-    silence.abort();
+    emitTick();
   }
 }
 
 /**
- * Keeps the page live until `abort`. Pauses are random, so that pages do not all return at once.
+ * Reads the event stream until it closes. Uses `fetch` because `EventSource` cannot send the token.
+ * @param {AbortSignal} abort
+ */
+async function readEvents(abort) {
+  const idle = new AbortController();
+  const startTimer = () => setTimeout(() => idle.abort(), STREAM_IDLE_TIMEOUT_MS);
+  let timer = startTimer();
+  try {
+    const path = /** @satisfies {Path<"get">} */ ("/v1/events");
+    const { body } = await request("get", path, AbortSignal.any([abort, idle.signal]), {});
+    const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
+    let buffer = "";
+    for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
+      clearTimeout(timer);
+      timer = startTimer();
+      const blocks = (buffer + chunk.value.replaceAll("\r", "")).split("\n\n");
+      buffer = blocks.pop() ?? "";
+      blocks.forEach(handleEvent);
+    }
+  } finally {
+    clearTimeout(timer);
+    idle.abort();
+  }
+}
+
+/**
+ * Follows the event stream until `abort` fires. Reconnects with jittered backoff to avoid a thundering herd.
  * @param {AbortSignal} abort
  */
 export async function followEvents(abort) {
   for (let failures = 0; !abort.aborted; failures += 1) {
-    // However the stream ends, the page says that it is not live, and tries again.
+    // Whatever closed the stream, mark the connection as lost and reconnect.
     await readEvents(abort).catch(() => {});
     if (abort.aborted) return;
     if (state.connection === "live") failures = 0;
     update({ connection: "lost" });
-    await pause(Math.min(500 * 2 ** failures, PAUSE_MAX_MS) * (0.5 + Math.random() / 2), abort);
+    await sleep(Math.min(500 * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2), abort);
   }
 }

@@ -1,4 +1,4 @@
-// The libraries, in one place. Components are put in with `h`, because the type check sees their properties there.
+// Re-exports the vendored libraries. Render components with `h`, so that the type checker can check their props.
 import htm from "./vendor/htm.js";
 import { h, render } from "./vendor/preact.js";
 import { useEffect, useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
@@ -9,7 +9,7 @@ export { h, render, useEffect, useId, useLayoutEffect, useRef, useState };
 /** @typedef {(event: Event & {currentTarget: HTMLInputElement}) => unknown} Handler */
 
 /**
- * Markup. What is put into it becomes text or a property, and is never parsed.
+ * Template tag for markup. Interpolated values become text or properties and are never parsed as HTML.
  * @type {(markup: TemplateStringsArray, ...values: (Handler | View)[]) => import("preact").VNode}
  */
 export const html = htm.bind(/** @type {any} */ (h));

@@ -1,19 +1,19 @@
-// One message: its body, why it is where it is, and what can be done with it.
-// Bodies come from strangers. They are only ever shown as text, and saved as plain bytes.
+// The message dialog: body, delivery status and actions.
+// Bodies are untrusted. They are only ever rendered as text and downloaded as raw bytes.
 import { call } from "./api.js";
-import { ask, Dialog, field, group, openDialog, tick } from "./forms.js";
+import { badge, button, note, properties, whenLoaded } from "./components.js";
+import { checkField, Dialog, field, fieldset, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
-import { badge, button, facts, note, shown } from "./parts.js";
 import { useLoad } from "./state.js";
-import { bytes, moment, named, relative, t, unturned } from "./text.js";
+import { bytes, dateTime, enumLabel, escapeBidi, relative, t } from "./text.js";
 import { move, redrive } from "./transfer.js";
 /** @import { BrowsedMessage } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
-/** More would make the page slow; the download has all. */
-const SHOWN_CHARACTERS = 100_000;
-const SHOWN_BYTES = 4096;
-const SHOWN_TOKENS = 10_000;
+/** Larger previews would slow down the page. The download contains the full body. */
+const MAX_PREVIEW_CHARS = 100_000;
+const MAX_PREVIEW_BYTES = 4096;
+const MAX_PREVIEW_TOKENS = 10_000;
 
 /** @param {BrowsedMessage} message */
 function bytesOf({ body, body_base64: encoded }) {
@@ -32,12 +32,13 @@ function textOf(data) {
 }
 
 /**
- * JSON with indents and colors, or nothing if it is none. It has a part for each token, and one more if it is cut.
- * It works on the text, because parsing would round large numbers and drop repeated keys.
+ * Pretty-prints and highlights JSON, or returns undefined for other text. The result has one element per token,
+ * plus one if it is truncated.
+ * Works on the source text, because parsing would round large numbers and drop duplicate keys.
  * @param {string | undefined} text
  */
 function jsonView(text) {
-  if (!text || text.length > SHOWN_CHARACTERS || !/^\s*[[{]/.test(text)) return undefined;
+  if (!text || text.length > MAX_PREVIEW_CHARS || !/^\s*[[{]/.test(text)) return undefined;
   try {
     JSON.parse(text);
   } catch {
@@ -46,13 +47,13 @@ function jsonView(text) {
   const tokens = text.match(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g) ?? [];
   let depth = 0;
   const line = () => `\n${"  ".repeat(Math.min(depth, 20))}`;
-  return tokens.slice(0, SHOWN_TOKENS + 1).map((token, at) => {
-    if (at === SHOWN_TOKENS) return "…";
+  return tokens.slice(0, MAX_PREVIEW_TOKENS + 1).map((token, at) => {
+    if (at === MAX_PREVIEW_TOKENS) return "…";
     if (token === "{" || token === "[") return (depth += 1), token + line();
     if (token === "}" || token === "]") return (depth -= 1), line() + token;
     if (token === "," || token === ":") return token + (token === "," ? line() : " ");
     const kind = tokens[at + 1] === ":" ? "key" : token.startsWith('"') ? "string" : "literal";
-    return html`<span class=${kind}>${unturned(token)}</span>`;
+    return html`<span class=${kind}>${escapeBidi(token)}</span>`;
   });
 }
 
@@ -61,10 +62,10 @@ function hexView(data) {
   const width = matchMedia("(max-width: 760px)").matches ? 8 : 16;
   const hex = (/** @type {number} */ value, digits = 2) => value.toString(16).padStart(digits, "0");
   const lines = [];
-  for (let at = 0; at < Math.min(data.length, SHOWN_BYTES); at += width) {
+  for (let at = 0; at < Math.min(data.length, MAX_PREVIEW_BYTES); at += width) {
     const row = [...data.subarray(at, at + width)];
-    const letters = row.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
-    lines.push(`${hex(at, 4)}  ${row.map((byte) => hex(byte)).join(" ").padEnd(width * 3)} ${letters}`);
+    const ascii = row.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
+    lines.push(`${hex(at, 4)}  ${row.map((byte) => hex(byte)).join(" ").padEnd(width * 3)} ${ascii}`);
   }
   return lines.join("\n");
 }
@@ -77,63 +78,75 @@ function download(id, data) {
 }
 
 /** @param {BrowsedMessage} message */
-function formsOf(message) {
+function bodyViews(message) {
   const data = bytesOf(message);
   const text = message.body ?? textOf(data);
-  const forms = { json: jsonView(text), text: text && unturned(text.slice(0, SHOWN_CHARACTERS)), bytes: hexView(data) };
-  const isCut = {
-    json: (forms.json?.length ?? 0) > SHOWN_TOKENS,
-    text: (text?.length ?? 0) > SHOWN_CHARACTERS,
-    bytes: data.length > SHOWN_BYTES,
+  const views = {
+    json: jsonView(text),
+    text: text && escapeBidi(text.slice(0, MAX_PREVIEW_CHARS)),
+    bytes: hexView(data),
   };
-  return { data, forms, isCut };
+  const isTruncated = {
+    json: (views.json?.length ?? 0) > MAX_PREVIEW_TOKENS,
+    text: (text?.length ?? 0) > MAX_PREVIEW_CHARS,
+    bytes: data.length > MAX_PREVIEW_BYTES,
+  };
+  return { data, views, isTruncated };
 }
 
-/** @param {{message: BrowsedMessage}} body */
+/** @param {{message: BrowsedMessage}} props */
 function Body({ message }) {
-  const [{ data, forms, isCut }] = useState(() => formsOf(message));
-  const offered = /** @type {const} */ (["json", "text", "bytes"]).filter((name) => forms[name] !== undefined);
-  const [form, setForm] = useState(offered[0] ?? "bytes");
+  const [{ data, views, isTruncated }] = useState(() => bodyViews(message));
+  const formats = /** @type {const} */ (["json", "text", "bytes"]).filter((name) => views[name] !== undefined);
+  const [format, setFormat] = useState(formats[0] ?? "bytes");
   return html`<div class="body">
     <div class="toolbar">
-      <div class="segments" role="group" aria-label=${t("body.form")}>${offered.map((name) => html`<button
-        type="button" aria-pressed=${name === form} onClick=${() => setForm(name)}>${t(`format.${name}`)}</button>`)}
+      <div class="segments" role="group" aria-label=${t("body.format")}>${formats.map((name) => html`<button
+        type="button" aria-pressed=${name === format} onClick=${() => setFormat(name)}>
+        ${t(`format.${name}`)}</button>`)}
       </div>
       <p class="muted">${bytes(data.length)}</p>
       ${button(t("body.download"), () => download(message.id, data), "small")}
     </div>
-    <pre class=${form} tabindex="0" role="region" aria-label=${t("body")}>
-      ${data.length ? forms[form] : t("body.empty")}</pre>
-    ${isCut[form] && html`<p class="hint">${t("body.cut")}</p>`}
+    <pre class=${format} tabindex="0" role="region" aria-label=${t("body")}>
+      ${data.length ? views[format] : t("body.empty")}</pre>
+    ${isTruncated[format] && html`<p class="hint">${t("body.truncated")}</p>`}
   </div>`;
 }
 
-/** Why a message is not delivered, and what would help. @param {BrowsedMessage} message @param {Source} source */
-function why(message, { view }) {
-  const { state, dead_letter: death, lease_expires_at: ends, ready_at: due, failure_count: n } = message;
-  if (state === "leased") return t("why.leased", { name: message.leased_by ?? "?", when: ends ? relative(ends) : "" });
-  if (state === "delayed") return t(n ? "why.backoff" : "why.delayed", { n, when: due ? relative(due) : "" });
-  if (state === "dead") return t("why.dead", { reason: named("death", death?.reason ?? "max_failures") });
-  if (view.config.paused) return t("obstacle.paused");
-  if (death) return t("why.letter", { name: death.queue });
-  if ("status" in view && view.status !== "active") return t("obstacle.suspended");
-  if (message.group && view.config.ordering === "group") return t("why.group");
-  if ((view.stats?.leased ?? 0) >= (view.config.max_in_flight ?? Infinity)) return t("obstacle.inFlight");
-  return t(view.stats?.receivers_waiting || view.stats?.leased ? "why.turn" : "why.nobody");
+/** Explains why a message is not being delivered. @param {BrowsedMessage} message @param {Source} source */
+function deliveryStatus(message, { view }) {
+  const { state, dead_letter: deadLetter, lease_expires_at: expiresAt, ready_at: readyAt, failure_count: n } = message;
+  if (state === "leased") {
+    return t("delivery.leased", { name: message.leased_by ?? "?", when: expiresAt ? relative(expiresAt) : "" });
+  }
+  if (state === "delayed") {
+    return t(n ? "delivery.backoff" : "delivery.delayed", { n, when: readyAt ? relative(readyAt) : "" });
+  }
+  if (state === "dead") {
+    return t("delivery.dead", { reason: enumLabel("deadReason", deadLetter?.reason ?? "max_failures") });
+  }
+  if (view.config.paused) return t("warning.paused");
+  if (deadLetter) return t("delivery.deadLettered", { name: deadLetter.source_queue });
+  if ("status" in view && view.status !== "active") return t("warning.suspended");
+  if (message.group_id && view.config.ordering === "group") return t("delivery.group");
+  if ((view.stats?.leased ?? 0) >= (view.config.max_in_flight ?? Infinity)) return t("warning.inFlight");
+  return t(view.stats?.consumers_waiting || view.stats?.leased ? "delivery.ready" : "delivery.noConsumers");
 }
 
 /** @param {Source} source @param {string} id @param {() => void} [done] */
-export function endLease({ calls }, id, done) {
-  const outcomes = /** @type {const} */ (["handed_back", "failed", "poison"]);
-  ask({
-    title: t("lease.end"),
+export function forceRelease({ calls }, id, done) {
+  const outcomes = /** @type {const} */ (["requeue", "failed", "poison"]);
+  showForm({
+    title: t("lease.forceRelease"),
     text: t("lease.text"),
-    fields: html`${group(t("lease.outcome"), outcomes.map((value) =>
-      tick("outcome", t(`outcome.${value}`), { radio: true, value, checked: value === "handed_back" })))}
+    fields: html`${fieldset(t("lease.outcome"), outcomes.map((value) =>
+      checkField("outcome", t(`outcome.${value}`), { radio: true, value, checked: value === "requeue" })))}
       ${field("reason", t("reason"), { hint: t("lease.reasonHint"), input: { maxlength: 1024 } })}`,
-    confirm: t("lease.end"),
+    confirm: t("lease.forceRelease"),
     async run(values) {
-      await calls.endLease(id, { outcome: values.chosen("outcome", outcomes)[0], reason: values.optional("reason") });
+      const [outcome] = values.selected("outcome", outcomes);
+      await calls.forceRelease(id, { outcome, reason: values.optional("reason") });
       done?.();
       return t("lease.done");
     },
@@ -141,7 +154,7 @@ export function endLease({ calls }, id, done) {
 }
 
 /** @param {string} queue @param {string[]} ids @param {() => void} [done] */
-export const deleteMessages = (queue, ids, done) => ask({
+export const deleteMessages = (queue, ids, done) => showForm({
   title: t("message.deleteTitle", { n: ids.length }),
   text: t("message.deleteText"),
   confirm: t("delete"),
@@ -156,7 +169,7 @@ export const deleteMessages = (queue, ids, done) => ask({
 });
 
 /** @param {string} queue @param {string} message_id @param {() => void} done */
-const reschedule = (queue, message_id, done) => ask({
+const reschedule = (queue, message_id, done) => showForm({
   title: t("reschedule"),
   text: t("reschedule.text"),
   fields: field("delay", t("reschedule.delay"), { value: 0, input: { type: "number", min: 0, required: true } }),
@@ -166,62 +179,69 @@ const reschedule = (queue, message_id, done) => ask({
     const path = { queue, message_id };
     const { ready_at } = await call("patch", "/v1/queues/{queue}/messages/{message_id}", { path, body });
     done();
-    return t("reschedule.done", { time: moment(ready_at) });
+    return t("reschedule.done", { time: dateTime(ready_at) });
   },
 });
 
 /** @param {BrowsedMessage} message @param {Source} source @param {() => void} close */
-function actions({ id, state, dead_letter: death, receive_count: received }, source, close) {
+function actions({ id, state, dead_letter: deadLetter, receive_count: received }, source, close) {
   const { queue } = source;
   return html`<div class="bottom"><div class="actions">
     ${queue && button(t("delete"), () => deleteMessages(queue, [id], close), "danger")}
-    ${queue && source.may("receive") && state !== "leased" &&
+    ${queue && source.can("receive") && state !== "leased" &&
       button(t("move"), () => (close(), move(queue, [id])))}
     ${queue && state === "delayed" && !received && button(t("reschedule"), () => reschedule(queue, id, close))}
-    ${state === "leased" && button(t("lease.end"), () => endLease(source, id, close), "primary")}
-    ${state !== "leased" && (death || state === "dead") &&
+    ${state === "leased" && button(t("lease.forceRelease"), () => forceRelease(source, id, close), "primary")}
+    ${state !== "leased" && (deadLetter || state === "dead") &&
       button(t("redrive"), () => (close(), redrive(source, [id])), "primary")}
   </div></div>`;
 }
 
 /** @param {string} state */
 export const stateBadge = (state) =>
-  badge(named("state", state), state === "dead" ? "bad" : state === "leased" ? "info" : "plain");
+  badge(enumLabel("state", state), state === "dead" ? "bad" : state === "leased" ? "info" : "plain");
 
-/** @param {{source: Source, id: string, close: () => void}} dialog */
+/** @param {{source: Source, id: string, close: () => void}} props */
 function MessageDialog({ source, id, close }) {
   const loaded = useLoad(() => source.calls.message(id), [], Infinity);
-  return h(Dialog, { title: t("message"), close, wide: true }, html`<div class="stack">${shown(loaded, (message) => {
-    const { dead_letter: death, attributes } = message;
-    const pairs = Object.entries(attributes).map((pair) => html`<code class="chip">${unturned(pair.join("="))}</code>`);
+  const title = t("message");
+  return h(Dialog, { title, close, wide: true }, html`<div class="stack">${whenLoaded(loaded, (message) => {
+    const { dead_letter: deadLetter, attributes } = message;
+    const pairs = Object.entries(attributes)
+      .map((pair) => html`<code class="chip">${escapeBidi(pair.join("="))}</code>`);
     return html`
-      ${note("info", html`<strong>${t("why")}</strong><p>${why(message, source)}</p>
-        <p class="hint">${t("why.broker")} <span lang="en">${message.explanation}</span></p>`)}
+      ${note("info", html`<strong>${t("delivery")}</strong><p>${deliveryStatus(message, source)}</p>
+        <p class="hint">${t("delivery.details")} <span lang="en">${message.explanation}</span></p>`)}
       ${h(Body, { message })}
-      ${facts([
+      ${properties([
         [t("state"), stateBadge(message.state)],
         [t("sender"), message.sender],
-        [t("sent"), moment(message.sent_at)],
+        [t("sent"), dateTime(message.sent_at)],
         [t("contentType"), message.content_type],
         [t("receiveCount"), message.receive_count],
         [t("failures"), message.failure_count],
-        [t("group"), unturned(message.group ?? "")],
+        [t("groupId"), escapeBidi(message.group_id ?? "")],
         [t("routingKey"), message.routing_key],
         [t("topic"), message.topic],
-        [t("dead.origin"), death?.queue],
-        [t("dead.died"), death && moment(death.died_at)],
-        [t("reason"), death && unturned([named("death", death.reason), death.detail].filter(Boolean).join(": "))],
-        [t("attributes"), pairs.length > 0 && html`<div class="named">${pairs}</div>`],
+        [t("dead.origin"), deadLetter?.source_queue],
+        [t("dead.time"), deadLetter && dateTime(deadLetter.dead_lettered_at)],
+        [t("reason"), deadLetter &&
+          escapeBidi([enumLabel("deadReason", deadLetter.reason), deadLetter.detail].filter(Boolean).join(": "))],
+        [t("attributes"), pairs.length > 0 && html`<div class="inline-list">${pairs}</div>`],
         ["traceparent", message.traceparent],
         [t("id"), html`<code>${message.id}</code>`],
       ])}
-      ${source.may("manage") && actions(message, source, close)}`;
+      ${source.can("manage") && actions(message, source, close)}`;
   })}</div>`);
 }
 
-/** The start of a body, as the button that opens the message. @param {Source} source @param {BrowsedMessage} message */
+/**
+ * A button that shows the start of the body and opens the message.
+ * @param {Source} source @param {BrowsedMessage} message
+ */
 export function preview(source, { id, body, body_base64: encoded, content_type: type }) {
   const size = encoded && Math.floor((encoded.replace(/=+$/, "").length * 3) / 4);
   const text = size ? `${type} · ${bytes(size)}` : body?.slice(0, 200).trim() || t("body.empty");
-  return button(unturned(text), () => openDialog((close) => h(MessageDialog, { source, id, close })), "link preview");
+  const openMessage = () => openDialog((close) => h(MessageDialog, { source, id, close }));
+  return button(escapeBidi(text), openMessage, "link preview");
 }

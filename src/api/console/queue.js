@@ -1,33 +1,36 @@
-// The page of a queue or a subscription.
+// The detail page for a queue or subscription.
 import { call, codeOf } from "./api.js";
-import { Curves, tiles } from "./curves.js";
-import { DeadLetters } from "./dead.js";
-import { act, ask, group, tick } from "./forms.js";
+import { Charts, tiles } from "./charts.js";
+import { badge, button, card, errorAlert, heading, note, properties, tabs, timestamp } from "./components.js";
+import { whenLoaded } from "./components.js";
+import { DeadLetters } from "./dead-letters.js";
+import { checkField, fieldset, runAction, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { Consumers, Messages } from "./messages.js";
-import { badge, button, card, facts, failure, heading, note, shown, tabs, when } from "./parts.js";
 import { send } from "./send.js";
-import { dangerCard, Grants, QUEUE_SETTINGS, rightBadges, settingsCard, SUBSCRIPTION_SETTINGS } from "./settings.js";
-import { hrefOf, linkOf, loadSource, STUCK_SECONDS } from "./source.js";
+import { dangerCard, Grants, permissionBadges, QUEUE_SETTINGS, settingsCard } from "./settings.js";
+import { SUBSCRIPTION_SETTINGS } from "./settings.js";
+import { hrefOf, loadSource, STUCK_SECONDS, targetQueue } from "./source.js";
 import { isOwner, state, useLoad } from "./state.js";
-import { named, span, t } from "./text.js";
+import { enumLabel, span, t } from "./text.js";
 import { move } from "./transfer.js";
-/** @import { Backlog, SubscriptionFilter } from "tertulia-api" */
+/** @import { ResourceStats, SubscriptionFilter } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
 /** @param {SubscriptionFilter | undefined} filter */
 export function filterView({ routing_key: key, attributes = {} } = {}) {
   const conditions = [key, ...Object.entries(attributes).map(([name, value]) => `${name}=${value}`)].filter(Boolean);
   if (conditions.length === 0) return t("filter.all");
-  return html`<div class="named">${conditions.map((condition) => html`<code class="chip">${condition}</code>`)}</div>`;
+  const chips = conditions.map((condition) => html`<code class="chip">${condition}</code>`);
+  return html`<div class="inline-list">${chips}</div>`;
 }
 
 /** @param {Source} source @param {boolean} paused */
 const setPaused = ({ name, calls }, paused) =>
-  act(calls.change({ paused }), t(paused ? "pause.done" : "resume.done", { name }));
+  runAction(calls.update({ paused }), t(paused ? "pause.done" : "resume.done", { name }));
 
 /** @param {Source} source */
-const purge = ({ name, calls }) => ask({
+const purge = ({ name, calls }) => showForm({
   title: t("purge.title", { name }),
   text: t("purge.text"),
   confirm: t("purge"),
@@ -37,15 +40,15 @@ const purge = ({ name, calls }) => ask({
 
 /** @param {string} queue */
 function deleteQueue(queue) {
-  const modes = /** @type {const} */ (["refuse", "drain", "discard"]);
-  ask({
+  const modes = /** @type {const} */ (["if_empty", "drain", "discard"]);
+  showForm({
     title: t("delete.title", { name: queue }),
-    fields: group(t("delete.messages"), modes.map((mode) =>
-      tick("mode", t(`deletion.${mode}`), { radio: true, value: mode, checked: mode === "refuse" }))),
+    fields: fieldset(t("delete.messages"), modes.map((mode) =>
+      checkField("mode", t(`deletion.${mode}`), { radio: true, value: mode, checked: mode === "if_empty" }))),
     confirm: t("delete"),
     danger: true,
     async run(values) {
-      const [messages] = values.chosen("mode", modes);
+      const [messages] = values.selected("mode", modes);
       await call("delete", "/v1/queues/{queue}", { path: { queue }, query: { messages } });
       location.hash = "#/queues";
       return t(messages === "drain" ? "delete.draining" : "delete.done", { name: queue });
@@ -54,7 +57,7 @@ function deleteQueue(queue) {
 }
 
 /** @param {string} topic @param {string} subscription */
-const deleteSubscription = (topic, subscription) => ask({
+const deleteSubscription = (topic, subscription) => showForm({
   title: t("delete.title", { name: subscription }),
   text: t("subscription.deleteText"),
   confirm: t("delete"),
@@ -66,111 +69,120 @@ const deleteSubscription = (topic, subscription) => ask({
   },
 });
 
-/** What keeps messages from flowing here, if something does. @param {Source} source @param {number} letters */
-function obstacles({ name, view, may }, letters) {
+/** Warnings about anything that is blocking delivery. @param {Source} source @param {number} deadLetters */
+function deliveryWarnings({ name, view, can }, deadLetters) {
   const { stats, config } = view;
-  const isIdle = stats && stats.ready > 0 && !stats.leased && !stats.receivers_waiting && letters <= stats.dead;
-  const review = may("browse") && html`<a class="button small" href="${hrefOf(name)}/dead">${t("dead.review")}</a>`;
+  const isIdle = stats && stats.ready > 0 && !stats.leased && !stats.consumers_waiting && deadLetters <= stats.dead;
+  const review = can("browse") && html`<a class="button small" href="${hrefOf(name)}/dead">${t("dead.review")}</a>`;
   return [
-    config.paused && note("warn", t("obstacle.paused")),
-    "state" in view && view.state === "draining" && note("info", t("obstacle.draining")),
+    config.paused && note("warn", t("warning.paused")),
+    "state" in view && view.state === "draining" && note("info", t("warning.draining")),
     "status" in view && view.status !== "active" &&
-      note("bad", html`${t("obstacle.suspended")}<p lang="en">${view.status_detail}</p>`),
+      note("bad", html`${t("warning.suspended")}<p lang="en">${view.status_detail}</p>`),
     !config.paused && isIdle && stats.oldest_age_seconds >= STUCK_SECONDS &&
-      note("warn", t(linkOf(view) ? "obstacle.link" : "obstacle.idle", { span: span(stats.oldest_age_seconds) })),
-    stats && stats.leased >= (config.max_in_flight ?? Infinity) && note("warn", t("obstacle.inFlight")),
-    stats && config.dead_letter !== name && letters > 0 && note("warn", t("obstacle.dead", { n: letters }), review),
+      note("warn", t(targetQueue(view) ? "warning.link" : "warning.idle", { span: span(stats.oldest_age_seconds) })),
+    stats && stats.leased >= (config.max_in_flight ?? Infinity) && note("warn", t("warning.inFlight")),
+    stats && config.dead_letter_queue !== name && deadLetters > 0 &&
+      note("warn", t("warning.dead", { n: deadLetters }), review),
   ];
 }
 
-/** @param {Source} source @param {number} letters */
-function queueSummaryTab(source, letters) {
+/** @param {Source} source @param {number} deadLetters */
+function queueSummaryTab(source, deadLetters) {
   const { view, queue } = source;
   const link = (/** @type {string} */ name) => html`<a href=${hrefOf(name)}>${name}</a>`;
-  const copies = view.stats?.replicas.map(({ node, state: status }) => {
+  const replicas = view.stats?.replicas.map(({ node, state: status }) => {
     const address = state.cluster?.members.find((member) => member.node === node)?.address || node;
-    return badge(`${address} · ${named("replica", status)}`, status === "in_sync" ? "plain" : "warn");
+    return badge(`${address} · ${enumLabel("replica", status)}`, status === "in_sync" ? "plain" : "warn");
   });
-  const links = "linked_from" in view && view.linked_from?.map((from) => link(`${from.topic}/${from.subscription}`));
-  const of = "topic" in view ? { topic: view.topic, subscription: view.name } : { queue };
-  return html`${obstacles(source, letters)}${tiles(view.stats)}
-    ${h(Curves, of)}
-    ${card({ title: t("details") }, facts([
+  const links = "source_subscriptions" in view &&
+    view.source_subscriptions?.map((from) => link(`${from.topic}/${from.subscription}`));
+  const resource = "topic" in view ? { topic: view.topic, subscription: view.name } : { queue };
+  return html`${deliveryWarnings(source, deadLetters)}${tiles(view.stats)}
+    ${h(Charts, resource)}
+    ${card({ title: t("details") }, properties([
       [t("owner"), view.owner],
-      [t("created"), when(view.created_at)],
-      [t("receiversWaiting"), view.stats?.receivers_waiting],
+      [t("created"), timestamp(view.created_at)],
+      [t("consumersWaiting"), view.stats?.consumers_waiting],
       [t("counts"), t(view.stats?.approximate ? "counts.estimated" : "counts.exact")],
       [t("filter"), "topic" in view && filterView(view.config.filter)],
       [t("deliversTo"), "topic" in view && view.config.deliver_to && link(view.config.deliver_to)],
-      [t("setting.dead_letter"), view.config.dead_letter && link(view.config.dead_letter)],
-      [t("linkedFrom"), links && html`<div class="named">${links}</div>`],
-      [t("myRights"), "my_rights" in view && rightBadges(view.my_rights)],
-      [t("setting.replicas"), copies && html`<div class="named">${copies}</div>`],
+      [t("setting.dead_letter_queue"), view.config.dead_letter_queue && link(view.config.dead_letter_queue)],
+      [t("sources"), links && html`<div class="inline-list">${links}</div>`],
+      [t("myPermissions"), "my_permissions" in view && permissionBadges(view.my_permissions)],
+      [t("setting.replicas"), replicas && html`<div class="inline-list">${replicas}</div>`],
     ]))}`;
 }
 
 /** @param {Source} source */
 function queueSettingsTab(source) {
-  const { view, queue, calls, may } = source;
-  const change = may("manage") && calls.change;
+  const { view, queue, calls, can } = source;
+  const save = can("manage") && calls.update;
   const remove = "topic" in view ? () => deleteSubscription(view.topic, view.name) : () => deleteQueue(view.name);
-  // Whoever sees a subscription has made it or owns its topic, and may delete it.
-  const mayRemove = !queue || isOwner(view);
-  return html`${settingsCard(queue ? QUEUE_SETTINGS : SUBSCRIPTION_SETTINGS, view, change)}
+  // A subscription is visible only to its creator and the topic's owner, and both can delete it.
+  const canDelete = !queue || isOwner(view);
+  return html`${settingsCard(queue ? QUEUE_SETTINGS : SUBSCRIPTION_SETTINGS, view, save)}
     ${dangerCard([
-      may("manage") && !linkOf(view) && [t("purge.lead"), button(t("purge"), () => purge(source), "danger")],
-      mayRemove && [
+      can("manage") && !targetQueue(view) && [t("purge.lead"), button(t("purge"), () => purge(source), "danger")],
+      canDelete && [
         t(queue ? "queue.deleteLead" : "subscription.deleteText"),
         button(t(queue ? "queue.delete" : "subscription.delete"), remove, "danger"),
       ],
     ])}`;
 }
 
-/** Only the list knows that a queue holds the dead letters of others. @param {string} name */
-async function loadBacklog(name) {
+/**
+ * Loads the queue's row from `/v1/stats`, the only endpoint that reports `is_dead_letter_queue`.
+ * @param {string} name
+ */
+async function loadListStats(name) {
   if (name.includes("/")) return undefined;
   const query = /** @type {const} */ ({ kind: "queue", search: name, sort: "dead_letters", limit: 100 });
-  return (await call("get", "/v1/backlogs", { query })).items.find((row) => row.name === name);
+  return (await call("get", "/v1/stats", { query })).items.find((row) => row.name === name);
 }
 
-/** @param {Source} source @param {Backlog | undefined} backlog @param {string | undefined} tab */
-function sections(source, backlog, tab) {
-  const { name, view, queue, may } = source;
+/** @param {Source} source @param {ResourceStats | undefined} listStats @param {string | undefined} tab */
+function sections(source, listStats, tab) {
+  const { name, view, queue, can } = source;
   const { ready = 0, leased = 0, delayed = 0, dead = 0 } = view.stats ?? {};
-  const letters = dead + (backlog && backlog.dead_letters > backlog.dead ? ready + leased + delayed : 0);
+  const deadLetters = dead + (listStats?.is_dead_letter_queue ? ready + leased + delayed : 0);
   return tabs(hrefOf(name), tab, [
-    { id: "summary", text: t("summary"), view: () => queueSummaryTab(source, letters) },
-    may("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
-    may("browse") && { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
-    (may("browse") || may("manage")) && !linkOf(view) &&
-      { id: "dead", text: t("nav.dead"), count: letters, view: () => h(DeadLetters, { source, letters }) },
+    { id: "summary", text: t("summary"), view: () => queueSummaryTab(source, deadLetters) },
+    can("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
+    can("browse") && { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
+    (can("browse") || can("manage")) && !targetQueue(view) && {
+      id: "dead",
+      text: t("nav.dead"),
+      count: deadLetters,
+      view: () => h(DeadLetters, { source, total: deadLetters }),
+    },
     { id: "settings", text: t("settings"), view: () => queueSettingsTab(source) },
     queue !== undefined && isOwner(view) &&
       { id: "access", text: t("access"), view: () => h(Grants, { kind: "queue", name, owner: view.owner }) },
   ]);
 }
 
-/** @param {{name: string, tab?: string}} page `name` is `queue`, or `topic/subscription`. */
+/** @param {{name: string, tab?: string}} props `name` is `queue`, or `topic/subscription`. */
 export function QueuePage({ name, tab }) {
   const loaded = useLoad(() => loadSource(name), []);
-  const backlog = useLoad(() => loadBacklog(name), [], 3);
+  const listStats = useLoad(() => loadListStats(name), [], 3);
   const [first = "", subscription] = name.split("/");
   /** @type {[string, string][]} */
-  const trail = subscription
+  const breadcrumbs = subscription
     ? [[t("nav.topics"), "#/topics"], [first, `#/topics/${first}`]]
     : [[t("nav.queues"), "#/queues"]];
-  const isGone = /not-found|forbidden|not-owner/.test(codeOf(loaded.error) ?? "");
-  const source = isGone ? undefined : loaded.data;
+  const isUnavailable = /not-found|forbidden|not-owner/.test(codeOf(loaded.error) ?? "");
+  const source = isUnavailable ? undefined : loaded.data;
   const paused = Boolean(source?.view.config.paused);
   return html`${heading({
     title: subscription ?? first,
-    trail,
+    breadcrumbs,
     badges: paused && badge(t("paused"), "warn"),
     actions: source && [
-      source.may("manage") && button(t(paused ? "resume" : "pause"), () => setPaused(source, !paused)),
-      source.may("manage") && source.may("receive") && source.queue && button(t("move.all"), () => move(name)),
-      source.may("send") && button(t("send"), () => send("queue", name), "primary"),
+      source.can("manage") && button(t(paused ? "resume" : "pause"), () => setPaused(source, !paused)),
+      source.can("manage") && source.can("receive") && source.queue && button(t("move.all"), () => move(name)),
+      source.can("send") && button(t("send"), () => send("queue", name), "primary"),
     ],
   })}
-  ${isGone ? failure(loaded.error) : shown(loaded, (source) => sections(source, backlog.data, tab))}`;
+  ${isUnavailable ? errorAlert(loaded.error) : whenLoaded(loaded, (source) => sections(source, listStats.data, tab))}`;
 }

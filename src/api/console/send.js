@@ -1,16 +1,16 @@
-// Sending a message to a queue, and publishing one to a topic.
+// The dialog for sending a message to a queue or publishing it to a topic.
 import { call } from "./api.js";
-import { ask, field } from "./forms.js";
+import { field, showForm } from "./forms.js";
 import { html } from "./lib.js";
 import { t } from "./text.js";
 /** @import { OutgoingMessage } from "tertulia-api" */
-/** @import { Values } from "./forms.js" */
+/** @import { FormValues } from "./forms.js" */
 
 const FORMATS = /** @type {const} */ (["text", "json", "base64"]);
 
-/** @param {Values} values @returns {OutgoingMessage} */
+/** @param {FormValues} values @returns {OutgoingMessage} */
 function readMessage(values) {
-  const [format] = values.chosen("format", FORMATS);
+  const [format] = values.selected("format", FORMATS);
   const body = values.text("body");
   try {
     if (format === "json") JSON.parse(body);
@@ -22,7 +22,7 @@ function readMessage(values) {
     content_type: values.optional("content_type") ?? (format === "json" ? "application/json" : undefined),
     attributes: values.pairs("attributes"),
     routing_key: values.optional("routing_key"),
-    group: values.optional("group"),
+    group_id: values.optional("group_id"),
     delay_seconds: values.number("delay"),
     ttl_seconds: values.number("ttl"),
   };
@@ -32,7 +32,7 @@ function readMessage(values) {
 export function send(kind, name) {
   const routingKey = field("routing_key", t("routingKey"));
   const seconds = { input: { type: "number", min: 0 } };
-  ask({
+  showForm({
     title: t(kind === "queue" ? "send.title" : "publish.title", { name }),
     wide: true,
     fields: html`${field("body", t("body"), { rows: 6 })}
@@ -41,7 +41,7 @@ export function send(kind, name) {
         ${kind === "topic" && routingKey}
       </div>
       <details><summary>${t("send.more")}</summary><div class="pairs">
-        ${field("content_type", t("contentType"))}${field("group", t("group"))}
+        ${field("content_type", t("contentType"))}${field("group_id", t("groupId"))}
         ${field("delay", t("in.seconds", { label: t("setting.delay_seconds") }), seconds)}
         ${field("ttl", t("in.seconds", { label: t("send.ttl") }), seconds)}
         ${field("attributes", t("attributes"), { rows: 3, hint: t("attributes.hint") })}
@@ -49,7 +49,7 @@ export function send(kind, name) {
       </div></details>`,
     confirm: t(kind === "queue" ? "send.confirm" : "publish.confirm"),
     async run(values) {
-      // A single message that is not stored is a refusal, so an answer means that it is safe.
+      // With a single message, a failure to store it is an error response, so success means it is stored.
       const body = { messages: [readMessage(values)] };
       if (kind === "queue") {
         await call("post", "/v1/queues/{queue}/messages", { path: { queue: name }, body });
@@ -57,7 +57,7 @@ export function send(kind, name) {
       }
       const { results } = await call("post", "/v1/topics/{topic}/messages", { path: { topic: name }, body });
       const n = results[0]?.matched_subscriptions ?? 0;
-      return n ? t("publish.done", { n }) : t("publish.unwanted");
+      return n ? t("publish.done", { n }) : t("publish.noMatch");
     },
   });
 }

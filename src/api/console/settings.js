@@ -1,12 +1,12 @@
-// The settings of queues, topics and subscriptions, and who may use them.
-import { call, gather } from "./api.js";
-import { ask, field, group, NAME_PATTERN, tick } from "./forms.js";
+// Settings and access grants for queues, topics and subscriptions.
+import { call, fetchPages } from "./api.js";
+import { actionColumn, badge, button, card, empty, table, timestamp, whenLoaded } from "./components.js";
+import { checkField, field, fieldset, NAME_PATTERN, showForm } from "./forms.js";
 import { html } from "./lib.js";
-import { actionColumn, badge, button, card, empty, shown, table, when } from "./parts.js";
 import { useLoad } from "./state.js";
-import { bytes, named, number, span, t } from "./text.js";
-/** @import { GrantView, QueueConfig, Right, SubscriptionConfig, TopicConfig } from "tertulia-api" */
-/** @import { Values } from "./forms.js" */
+import { bytes, enumLabel, number, span, t } from "./text.js";
+/** @import { GrantView, Permission, QueueConfig, SubscriptionConfig, TopicConfig } from "tertulia-api" */
+/** @import { FormValues } from "./forms.js" */
 /** @import { View } from "./lib.js" */
 
 /** @typedef {QueueConfig & TopicConfig & SubscriptionConfig} Config */
@@ -21,7 +21,7 @@ import { bytes, named, number, span, t } from "./text.js";
  * @property {boolean} immutable
  * @property {number} [min]
  * @property {number} [max]
- * @property {string[]} [values] Of a choice.
+ * @property {string[]} [values] The allowed values, if `kind` is "choice".
  */
 
 /** The node fills in the table when it serves this file. */
@@ -40,10 +40,10 @@ export const SUBSCRIPTION_SETTINGS = formRows("SubscriptionConfig");
 /** @param {Row} row @param {Config} config */
 function settingField({ name, kind, min = 0, max = 0, values = [] }, config) {
   const [value, label, hint] = [config[name], t(`setting.${name}`), t(`hint.${name}`)];
-  if (typeof value === "boolean" || kind === "flag") return tick(name, label, { hint, checked: value === true });
+  if (typeof value === "boolean" || kind === "flag") return checkField(name, label, { hint, checked: value === true });
   if (kind === "queue") return field(name, label, { hint, value, input: { pattern: NAME_PATTERN } });
   if (kind === "choice") {
-    return field(name, label, { hint, value, options: values.map((option) => [option, named(name, option)]) });
+    return field(name, label, { hint, value, options: values.map((option) => [option, enumLabel(name, option)]) });
   }
   // The broker checks the range, and its error names the field.
   const input = { type: "number", min: 0, placeholder: t("default"), title: `${number(min)} – ${number(max)}` };
@@ -60,7 +60,7 @@ export const settingsFields = (rows, config) => html`<div class="pairs">
 /**
  * The settings in a form that differ from `config`.
  * @template {Setting} S
- * @param {readonly Row<S>[]} rows @param {Values} values @param {Config} config
+ * @param {readonly Row<S>[]} rows @param {FormValues} values @param {Config} config
  * @returns {Pick<Config, S>}
  */
 export function readSettings(rows, values, config = {}) {
@@ -80,7 +80,7 @@ function settingValue({ name, kind }, config) {
   const value = config[name];
   if (kind === "flag") return t(value ? "yes" : "no");
   if (kind === "queue") return value ? html`<a href="#/queues/${value}">${value}</a>` : t("none");
-  if (kind === "choice") return named(name, String(value));
+  if (kind === "choice") return enumLabel(name, String(value));
   // A size or a count of 0 turns a limit off; a duration of 0 turns the feature off.
   if (!value) return t(kind === "seconds" ? "none" : "noLimit");
   return { seconds: span, bytes, count: number }[kind](Number(value));
@@ -89,25 +89,25 @@ function settingValue({ name, kind }, config) {
 /**
  * @template {Setting} S
  * @param {readonly Row<S>[]} rows @param {{name: string, config: Config, etag: string}} view
- * @param {false | ((body: Pick<Config, S>, etag: string) => Promise<unknown>)} change
+ * @param {false | ((body: Pick<Config, S>, etag: string) => Promise<unknown>)} save
  */
-export function settingsCard(rows, { name, config, etag }, change) {
-  const edit = () => change && ask({
+export function settingsCard(rows, { name, config, etag }, save) {
+  const edit = () => save && showForm({
     title: t("settings.of", { name }),
     wide: true,
     fields: settingsFields(rows, config),
     confirm: t("save"),
-    run: (values) => change(readSettings(rows, values, config), etag).then(() => t("saved")),
+    run: (values) => save(readSettings(rows, values, config), etag).then(() => t("saved")),
   });
-  return card({ title: t("settings"), actions: change && button(t("settings.edit"), edit) }, html`<dl class="settings">
+  return card({ title: t("settings"), actions: save && button(t("settings.edit"), edit) }, html`<dl class="settings">
     ${rows.map((row) => html`<div>
       <dt>${t(`setting.${row.name}`)} <span class="hint">${t(`hint.${row.name}`)}</span></dt>
       <dd>${settingValue(row, config)}</dd></div>`)}</dl>`);
 }
 
-/** Actions that cannot be undone, each with what it does. @param {([string, View] | false)[]} offered */
-export function dangerCard(offered) {
-  const rows = offered.filter((row) => row !== false);
+/** A card of irreversible actions, each with a description. @param {([string, View] | false)[]} available */
+export function dangerCard(available) {
+  const rows = available.filter((row) => row !== false);
   return rows.length > 0 && card({ title: t("danger") }, html`<ul class="rows">
     ${rows.map(([text, action]) => html`<li><p>${text}</p>${action}</li>`)}</ul>`);
 }
@@ -120,10 +120,10 @@ function grantCalls(kind, name) {
     list: (cursor) => isQueue
       ? call("get", "/v1/queues/{queue}/grants", { path: { queue }, query: { cursor, limit: 500 } })
       : call("get", "/v1/topics/{topic}/grants", { path: { topic }, query: { cursor, limit: 500 } }),
-    /** @param {string} username @param {Right[]} rights */
-    put: (username, rights) => isQueue
-      ? call("put", "/v1/queues/{queue}/grants/{username}", { path: { queue, username }, body: { rights } })
-      : call("put", "/v1/topics/{topic}/grants/{username}", { path: { topic, username }, body: { rights } }),
+    /** @param {string} username @param {Permission[]} permissions */
+    put: (username, permissions) => isQueue
+      ? call("put", "/v1/queues/{queue}/grants/{username}", { path: { queue, username }, body: { permissions } })
+      : call("put", "/v1/topics/{topic}/grants/{username}", { path: { topic, username }, body: { permissions } }),
     /** @param {string} username */
     remove: (username) => isQueue
       ? call("delete", "/v1/queues/{queue}/grants/{username}", { path: { queue, username } })
@@ -131,51 +131,56 @@ function grantCalls(kind, name) {
   };
 }
 
-/** @param {readonly Right[]} offered @param {Right[]} held */
-export const rightTicks = (offered, held = []) => offered.map((right) =>
-  tick("rights", t(`right.${right}`), { value: right, hint: t(`rightHint.${right}`), checked: held.includes(right) }));
+/** @param {readonly Permission[]} available @param {Permission[]} granted */
+export const permissionFields = (available, granted = []) => available.map((permission) =>
+  checkField("permissions", t(`permission.${permission}`), {
+    value: permission,
+    hint: t(`permissionHint.${permission}`),
+    checked: granted.includes(permission),
+  }));
 
-/** @param {Right[]} rights */
-export const rightBadges = (rights) =>
-  html`<div class="named">${rights.map((right) => badge(t(`right.${right}`)))}</div>`;
+/** @param {Permission[]} permissions */
+export const permissionBadges = (permissions) =>
+  html`<div class="inline-list">${permissions.map((permission) => badge(t(`permission.${permission}`)))}</div>`;
 
-/** @param {{kind: "queue" | "topic", name: string, owner: string}} thing */
+/** @param {{kind: "queue" | "topic", name: string, owner: string}} props */
 export function Grants({ kind, name, owner }) {
   const calls = grantCalls(kind, name);
-  const loaded = useLoad(() => gather(calls.list), [], 10);
-  /** @type {Right[]} */
-  const offered = kind === "queue" ? ["send", "receive", "browse", "manage"] : ["publish", "subscribe", "manage"];
-  const who = (/** @type {GrantView} */ { username }) => (username === "*" ? t("grant.everybody") : username);
+  const loaded = useLoad(() => fetchPages(calls.list), [], 10);
+  /** @type {Permission[]} */
+  const available = kind === "queue" ? ["send", "receive", "browse", "manage"] : ["publish", "subscribe", "manage"];
+  const grantee = (/** @type {GrantView} */ { username }) => (username === "*" ? t("grant.allUsers") : username);
   /** @param {GrantView} [grant] */
-  const edit = (grant) => ask({
-    title: grant ? t("grant.of", { name: who(grant) }) : t("grant.new"),
+  const edit = (grant) => showForm({
+    title: grant ? t("grant.of", { name: grantee(grant) }) : t("grant.new"),
     fields: html`${!grant && field("username", t("username"), { hint: t("grant.hint"), input: { required: true } })}
-      ${group(t("rights"), rightTicks(offered, grant?.rights))}`,
+      ${fieldset(t("permissions"), permissionFields(available, grant?.permissions))}`,
     confirm: t("save"),
     async run(values) {
-      if (!values.has("rights")) throw new Error(t("grant.empty"));
-      await calls.put(grant?.username ?? values.text("username").trim(), values.chosen("rights", offered));
+      if (!values.has("permissions")) throw new Error(t("grant.empty"));
+      await calls.put(grant?.username ?? values.text("username").trim(), values.selected("permissions", available));
       return t("saved");
     },
   });
   /** @param {GrantView} grant */
-  const revoke = (grant) => ask({
-    title: t("grant.revokeTitle", { name: who(grant) }),
+  const revoke = (grant) => showForm({
+    title: t("grant.revokeTitle", { name: grantee(grant) }),
     text: t("grant.revokeText", { name }),
     confirm: t("revoke"),
     danger: true,
     run: () => calls.remove(grant.username).then(() => t("grant.revoked")),
   });
   const head = { title: t("access"), lead: t("grant.lead", { owner }), actions: button(t("grant.new"), edit) };
-  return card(head, shown(loaded, ({ items }) => (items.length === 0
+  return card(head, whenLoaded(loaded, ({ items }) => (items.length === 0
     ? empty(t("grant.none"), t("grant.noneText"))
     : table(t("access"), items, (grant) => grant.username, [
-      { head: t("user"), cell: who },
-      { head: t("rights"), cell: (grant) => rightBadges(grant.rights) },
-      { head: t("grant.by"), style: "wide", cell: (grant) => html`${grant.granted_by}, ${when(grant.granted_at)}` },
+      { head: t("user"), cell: grantee },
+      { head: t("permissions"), cell: (grant) => permissionBadges(grant.permissions) },
+      { head: t("grant.by"), style: "wide", cell: (grant) =>
+        html`${grant.granted_by}, ${timestamp(grant.granted_at)}` },
       actionColumn((grant) => [
-        button(t("change"), () => edit(grant), "small", who(grant)),
-        button(t("revoke"), () => revoke(grant), "small danger", who(grant)),
+        button(t("edit"), () => edit(grant), "small", grantee(grant)),
+        button(t("revoke"), () => revoke(grant), "small danger", grantee(grant)),
       ]),
     ]))));
 }

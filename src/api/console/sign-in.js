@@ -1,45 +1,47 @@
-// Signing in, and registering where the broker allows it.
+// The sign-in and registration page.
 import { call } from "./api.js";
+import { button, errorAlert, note } from "./components.js";
 import { field, NAME_PATTERN, submitButton, useSubmit } from "./forms.js";
 import { h, html, useState } from "./lib.js";
-import { button, failure, note } from "./parts.js";
 import { setSession, state } from "./state.js";
 import { t } from "./text.js";
 
-/** @param {{isNew: boolean}} form */
-function SignInForm({ isNew }) {
+/** @param {{isSignUp: boolean}} props */
+function SignInForm({ isSignUp }) {
   const { busy, error, submit } = useSubmit(async (values) => {
     const body = { username: values.text("username").trim(), password: values.text("password") };
-    if (isNew) await call("post", "/v1/users", { body: { ...body, setup_token: values.optional("setup_token") } });
+    if (isSignUp) await call("post", "/v1/users", { body: { ...body, setup_token: values.optional("setup_token") } });
     setSession((await call("post", "/v1/sessions", { body })).token);
   });
   return html`<form class="stack" onSubmit=${submit}>
     ${field("username", t("username"), {
-      hint: isNew ? t("nameHint") : undefined,
-      input: { required: true, autofocus: true, autocomplete: "username", pattern: isNew ? NAME_PATTERN : undefined },
+      hint: isSignUp ? t("nameHint") : undefined,
+      input: {
+        required: true, autofocus: true, autocomplete: "username", pattern: isSignUp ? NAME_PATTERN : undefined,
+      },
     })}
     ${field("password", t("password"), {
-      hint: isNew ? t("passwordHint") : undefined,
-      input: { required: true, type: "password", autocomplete: isNew ? "new-password" : "current-password" },
+      hint: isSignUp ? t("passwordHint") : undefined,
+      input: { required: true, type: "password", autocomplete: isSignUp ? "new-password" : "current-password" },
     })}
-    ${isNew && field("setup_token", t("setupToken"), { hint: t("setupToken.hint") })}
-    ${failure(error)}
-    ${submitButton(t(isNew ? "register" : "signIn"), busy)}
+    ${isSignUp && field("setup_token", t("setupToken"), { hint: t("setupToken.hint") })}
+    ${errorAlert(error)}
+    ${submitButton(t(isSignUp ? "register" : "signIn"), busy)}
   </form>`;
 }
 
 export function SignInPage() {
-  const [isNew, setNew] = useState(false);
-  const title = t(isNew ? "register" : "signIn");
+  const [isSignUp, setSignUp] = useState(false);
+  const title = t(isSignUp ? "register" : "signIn");
   document.title = `${title} · Tertulia`;
   return html`<main class="stack">
     <p class="brand"><img src="/console/icon.svg" alt="" />Tertulia</p>
     <div class="card padded stack">
-      <div><h1>${title}</h1><p class="muted">${t(isNew ? "register.lead" : "signIn.lead")}</p></div>
-      ${state.expired && !isNew && html`<div role="alert">${note("info", t("problem.unauthenticated"))}</div>`}
-      ${h(SignInForm, { key: String(isNew), isNew })}
+      <div><h1>${title}</h1><p class="muted">${t(isSignUp ? "register.lead" : "signIn.lead")}</p></div>
+      ${state.expired && !isSignUp && html`<div role="alert">${note("info", t("problem.unauthenticated"))}</div>`}
+      ${h(SignInForm, { key: String(isSignUp), isSignUp })}
     </div>
-    <p class="muted other">${t(isNew ? "signIn.offer" : "register.offer")}${" "}
-      ${button(t(isNew ? "signIn" : "register"), () => setNew(!isNew), "link")}</p>
+    <p class="muted switch-form">${t(isSignUp ? "signIn.prompt" : "register.prompt")}${" "}
+      ${button(t(isSignUp ? "signIn" : "register"), () => setSignUp(!isSignUp), "link")}</p>
   </main>`;
 }

@@ -1,22 +1,22 @@
-// A queue and a subscription hold messages alike, under different paths. This hides the difference.
+// A common interface for queues and subscriptions, which offer the same operations under different paths.
 import { call } from "./api.js";
 import { isOwner } from "./state.js";
-/** @import { MessageState, QueueConfig, QueueView, RedriveRequest, ReleaseRequest, Right } from "tertulia-api" */
-/** @import { SubscriptionConfig, SubscriptionView } from "tertulia-api" */
-/** @typedef {{state?: MessageState, include?: "body", limit: number, cursor?: string}} Browsing */
+/** @import { MessageState, Permission, QueueConfig, QueueView, RedriveRequest, ReleaseRequest } from "tertulia-api" */
+/** @import { ResourceStats, SubscriptionConfig, SubscriptionView } from "tertulia-api" */
+/** @typedef {{state?: MessageState, include?: "body", limit: number, cursor?: string}} BrowseQuery */
 /** @typedef {ReturnType<typeof queueCalls> | ReturnType<typeof subscriptionCalls>} Calls */
 /** @typedef {QueueView | SubscriptionView} SourceView */
 
 /**
  * @typedef {object} Source
  * @property {string} name `queue`, or `topic/subscription`.
- * @property {string} [queue] The name, if it is a queue.
+ * @property {string} [queue] Set only for a queue.
  * @property {SourceView} view
  * @property {Calls} calls
- * @property {(right: Right) => boolean} may
+ * @property {(permission: Permission) => boolean} can
  */
 
-/** A message that waits for longer than this is taken for stuck. */
+/** A message that has waited longer than this is considered stuck. */
 export const STUCK_SECONDS = 300;
 
 /** @param {string} queue */
@@ -25,13 +25,13 @@ function queueCalls(queue) {
   return {
     view: () => call("get", "/v1/queues/{queue}", { path }),
     /** @param {QueueConfig} body @param {string} etag */
-    change: (body, etag = "*") => call("patch", "/v1/queues/{queue}", { path, body, header: { "If-Match": etag } }),
-    /** @param {Browsing} query */
+    update: (body, etag = "*") => call("patch", "/v1/queues/{queue}", { path, body, header: { "If-Match": etag } }),
+    /** @param {BrowseQuery} query */
     browse: (query) => call("get", "/v1/queues/{queue}/messages", { path, query }),
     /** @param {string} message_id */
     message: (message_id) => call("get", "/v1/queues/{queue}/messages/{message_id}", { path: { queue, message_id } }),
     /** @param {string} message_id @param {ReleaseRequest} body */
-    endLease: (message_id, body) =>
+    forceRelease: (message_id, body) =>
       call("post", "/v1/queues/{queue}/messages/{message_id}/releases", { path: { queue, message_id }, body }),
     /** @param {RedriveRequest} body */
     redrive: (body) => call("post", "/v1/queues/{queue}/redrives", { path, body }),
@@ -46,13 +46,13 @@ function subscriptionCalls(topic, subscription) {
   return {
     view: () => call("get", base, { path }),
     /** @param {SubscriptionConfig} body @param {string} etag */
-    change: (body, etag = "*") => call("patch", base, { path, body, header: { "If-Match": etag } }),
-    /** @param {Browsing} query */
+    update: (body, etag = "*") => call("patch", base, { path, body, header: { "If-Match": etag } }),
+    /** @param {BrowseQuery} query */
     browse: (query) => call("get", `${base}/messages`, { path, query }),
     /** @param {string} message_id */
     message: (message_id) => call("get", `${base}/messages/{message_id}`, { path: { ...path, message_id } }),
     /** @param {string} message_id @param {ReleaseRequest} body */
-    endLease: (message_id, body) =>
+    forceRelease: (message_id, body) =>
       call("post", `${base}/messages/{message_id}/releases`, { path: { ...path, message_id }, body }),
     /** @param {RedriveRequest} body */
     redrive: (body) => call("post", `${base}/redrives`, { path, body }),
@@ -60,21 +60,26 @@ function subscriptionCalls(topic, subscription) {
   };
 }
 
-/** The queue into which a subscription delivers. Its messages are looked at there. @param {SourceView} view */
-export const linkOf = (view) => ("topic" in view ? view.config.deliver_to : undefined);
+/** The target queue of a subscription, if any. Its messages are browsed in that queue. @param {SourceView} view */
+export const targetQueue = (view) => ("topic" in view ? view.config.deliver_to : undefined);
+
+/** Includes every message in a dead-letter queue, whatever its state. @param {ResourceStats} stats */
+export const deadLetterCount = ({ ready, leased, delayed, dead, is_dead_letter_queue }) =>
+  dead + (is_dead_letter_queue ? ready + leased + delayed : 0);
 
 /** @param {string} name `queue`, or `topic/subscription`. @returns {Promise<Source>} */
 export async function loadSource(name) {
   const [first = "", subscription] = name.split("/");
   const calls = subscription ? subscriptionCalls(first, subscription) : queueCalls(first);
   const view = await calls.view();
-  /** @param {Right} right */
-  const applies = (right) => (linkOf(view) ? right === "manage" : right !== "send");
-  /** @param {Right} right */
-  const may = (right) => ("my_rights" in view ? view.my_rights.includes(right) : applies(right) && isOwner(view));
-  return { name, queue: subscription ? undefined : name, view, calls, may };
+  /** @param {Permission} permission */
+  const applies = (permission) => (targetQueue(view) ? permission === "manage" : permission !== "send");
+  /** @param {Permission} permission */
+  const can = (permission) =>
+    ("my_permissions" in view ? view.my_permissions.includes(permission) : applies(permission) && isOwner(view));
+  return { name, queue: subscription ? undefined : name, view, calls, can };
 }
 
-/** The address of the page of a queue or subscription. @param {string} name */
+/** The console URL of a queue or subscription. @param {string} name */
 export const hrefOf = (name) =>
   name.includes("/") ? `#/topics/${name.replace("/", "/subscriptions/")}` : `#/queues/${name}`;

@@ -1,10 +1,10 @@
-// What all pages share, and how a page keeps its data fresh.
+// Global state, and the hook that keeps a page's data up to date.
 import { useLayoutEffect, useState } from "./lib.js";
 /** @import { View } from "./lib.js" */
-/** @import { ClusterView, Sample, UserView } from "tertulia-api" */
+/** @import { ClusterView, StatsSample, UserView } from "tertulia-api" */
 
-/** A browser may forbid storage: then the console works, and forgets at a reload. */
-export const kept = {
+/** Web storage that ignores errors. If the browser blocks storage, values are lost on reload. */
+export const browserStorage = {
   /** @param {"sessionStorage" | "localStorage"} store @param {string} key */
   get(store, key) {
     try {
@@ -19,39 +19,42 @@ export const kept = {
       if (value === undefined) window[store].removeItem(`tertulia.${key}`);
       else window[store].setItem(`tertulia.${key}`, value);
     } catch {
-      // The value lives on in `state`.
+      // The value is still available in `state`.
     }
   },
 };
 
-const language = kept.get("localStorage", "language") ?? navigator.language;
+const language = browserStorage.get("localStorage", "language") ?? navigator.language;
 
 export const state = {
-  token: kept.get("sessionStorage", "token"),
-  /** Whether the last session ended without the user's wish. */
+  token: browserStorage.get("sessionStorage", "token"),
+  /** Whether the last session expired or was revoked, as opposed to the user signing out. */
   expired: false,
   me: /** @type {UserView | undefined} */ (undefined),
   cluster: /** @type {ClusterView | undefined} */ (undefined),
-  totals: /** @type {Sample | undefined} */ (undefined),
+  totals: /** @type {StatsSample | undefined} */ (undefined),
   connection: /** @type {"connecting" | "live" | "lost"} */ ("connecting"),
   language: /** @type {"en" | "es"} */ (language.startsWith("es") ? "es" : "en"),
-  theme: kept.get("localStorage", "theme") ?? "system",
+  theme: browserStorage.get("localStorage", "theme") ?? "system",
   dialogs: /** @type {{id: number, view: View}[]} */ ([]),
   notice: /** @type {{text: string, error?: unknown} | undefined} */ (undefined),
 };
 
 const signals = new EventTarget();
 
-/** Listens until the returned function is called. @param {"state" | "tick" | "change"} name @param {() => void} run */
+/**
+ * Adds a listener and returns a function that removes it.
+ * @param {"state" | "tick" | "change"} name @param {() => void} run
+ */
 export function on(name, run) {
   signals.addEventListener(name, run);
   return () => signals.removeEventListener(name, run);
 }
 
-/** The node has told new counts: what is live loads again. */
-export const beat = () => signals.dispatchEvent(new Event("tick"));
+/** Signals that new stats have arrived, so live views reload. */
+export const emitTick = () => signals.dispatchEvent(new Event("tick"));
 
-/** The user has changed something, or asks for it: all that is shown loads again. */
+/** Reloads all visible data, after a user action or a manual refresh. */
 export const refresh = () => signals.dispatchEvent(new Event("change"));
 
 /** @param {Partial<typeof state>} patch */
@@ -62,19 +65,19 @@ export function update(patch) {
 
 /** @param {string | undefined} token @param {boolean} expired */
 export function setSession(token, expired = false) {
-  kept.set("sessionStorage", "token", token);
-  const nothing = { me: undefined, cluster: undefined, totals: undefined, notice: undefined };
-  update({ ...nothing, token, expired, dialogs: [], connection: "connecting" });
+  browserStorage.set("sessionStorage", "token", token);
+  const noresource = { me: undefined, cluster: undefined, totals: undefined, notice: undefined };
+  update({ ...noresource, token, expired, dialogs: [], connection: "connecting" });
 }
 
 export const isAdmin = () => Boolean(state.me?.roles.includes("admin"));
 
-/** @param {{owner: string}} thing */
-export const isOwner = (thing) => isAdmin() || thing.owner === state.me?.username;
+/** @param {{owner: string}} resource */
+export const isOwner = (resource) => isAdmin() || resource.owner === state.me?.username;
 
 let noticeTimer = 0;
 
-/** Tells how an action went. A failure stays until it is dismissed. @param {string} text @param {unknown} [error] */
+/** Shows the result of an action. Errors stay visible until dismissed. @param {string} text @param {unknown} [error] */
 export function notify(text, error) {
   clearTimeout(noticeTimer);
   update({ notice: { text, error } });
@@ -87,8 +90,8 @@ export function notify(text, error) {
  */
 
 /**
- * Loads now, after each change by the user, and with the node's counts, at most once in `seconds`.
- * Loads never overlap. While other `inputs` load, the former data stay, so that nothing flickers.
+ * Loads on mount, after each user action, and on stats events (at most once every `seconds`).
+ * Loads never overlap. When `inputs` change, the previous data stays visible to avoid flicker.
  * @template T
  * @param {() => Promise<T>} load @param {unknown[]} inputs @param {number} seconds
  * @returns {Loaded<T>}
@@ -96,42 +99,42 @@ export function notify(text, error) {
 export function useLoad(load, inputs, seconds = 1) {
   const [result, setResult] = useState(/** @type {Loaded<T>} */ ({}));
   useLayoutEffect(() => {
-    let [wanted, running, again, began] = [true, false, false, 0];
+    let [active, running, queued, startedAt] = [true, false, false, 0];
     async function run() {
-      again = running;
+      queued = running;
       if (running) return;
-      [running, began] = [true, performance.now()];
+      [running, startedAt] = [true, performance.now()];
       try {
         const data = await load();
-        if (wanted) setResult({ data });
+        if (active) setResult({ data });
       } catch (error) {
-        if (wanted) setResult(({ data }) => ({ data, error }));
+        if (active) setResult(({ data }) => ({ data, error }));
       }
       running = false;
-      if (again && wanted) run();
+      if (queued && active) run();
     }
-    const isDue = () => !running && !document.hidden && performance.now() - began >= seconds * 1000;
-    const ends = [on("change", run), on("tick", () => isDue() && run())];
+    const isDue = () => !running && !document.hidden && performance.now() - startedAt >= seconds * 1000;
+    const listeners = [on("change", run), on("tick", () => isDue() && run())];
     run();
     return () => {
-      wanted = false;
-      ends.forEach((end) => end());
+      active = false;
+      listeners.forEach((unsubscribe) => unsubscribe());
     };
   }, inputs);
   return result;
 }
 
-/** The parts of the address after `#/`, and its parameters. */
+/** Parses the URL hash into path segments and query parameters. */
 export function route() {
   const [path = "", query] = location.hash.replace(/^#\/?/, "").split("?");
-  // Names need no escapes, so whatever has one names nothing.
-  return { parts: path.split("/").filter(Boolean), query: new URLSearchParams(query) };
+  // Valid names never need escaping, so segments are not decoded.
+  return { segments: path.split("/").filter(Boolean), query: new URLSearchParams(query) };
 }
 
-/** Changes parameters of the address without a step in the history. @param {Record<string, string>} values */
+/** Updates the query parameters without adding a history entry. @param {Record<string, string>} values */
 export function setQuery(values) {
-  const { parts, query } = route();
+  const { segments, query } = route();
   for (const [name, value] of Object.entries(values)) value ? query.set(name, value) : query.delete(name);
-  history.replaceState(null, "", `#/${parts.join("/")}${query.size ? `?${query}` : ""}`);
+  history.replaceState(null, "", `#/${segments.join("/")}${query.size ? `?${query}` : ""}`);
   update({});
 }

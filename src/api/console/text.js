@@ -1,4 +1,4 @@
-// Words and numbers in the user's language.
+// Translation, and locale-aware formatting of numbers and times.
 import { state } from "./state.js";
 import { ADMIN_TEXTS } from "./texts-admin.js";
 import { COMMON_TEXTS } from "./texts-common.js";
@@ -8,7 +8,7 @@ const TEXTS = { ...COMMON_TEXTS, ...MESSAGES_TEXTS, ...ADMIN_TEXTS };
 /** @typedef {keyof typeof TEXTS} Key */
 
 /**
- * A text with its `{places}` filled. Of `one|many` the value `n` chooses.
+ * Translates `key` and fills in its `{placeholders}`. `n` selects between `singular|plural` forms.
  * @param {Key} key @param {Record<string, string | number>} values
  */
 export function t(key, values = {}) {
@@ -20,22 +20,25 @@ export function t(key, values = {}) {
 }
 
 /**
- * The text for a word of the API. The API may get more words, which are shown as they are.
- * @param {string} family @param {string} word @param {string} otherwise
+ * Translates an API enum value. Unknown values, which a newer server may send, are shown as is.
+ * @param {string} prefix @param {string} value @param {string} fallback
  */
-export function named(family, word, otherwise = word) {
-  const key = `${family}.${word}`;
-  return key in TEXTS ? t(/** @type {Key} */ (key)) : otherwise;
+export function enumLabel(prefix, value, fallback = value) {
+  const key = `${prefix}.${value}`;
+  return key in TEXTS ? t(/** @type {Key} */ (key)) : fallback;
 }
 
-/** A stranger's text, in which characters that turn the direction of writing are spelled out. @param {string} text */
-export const unturned = (text) =>
-  text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
+/** Escapes bidirectional control characters in untrusted text. @param {string} text */
+export const escapeBidi = (text) =>
+  text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (char) => `\\u${char.charCodeAt(0).toString(16)}`);
 
-/** The browser's own way to write numbers and times, if it is one of the chosen language. */
+/** The browser's locale if it matches the selected language, otherwise just the language. */
 const locale = () => navigator.language.match(`^${state.language}-[A-Z]{2}\\b`)?.[0] ?? state.language;
 
-/** Formats are slow to make, and a table needs hundreds. @type {Map<string, Intl.NumberFormat>} */
+/**
+ * Cached because formatters are slow to create and a table formats hundreds of numbers.
+ * @type {Map<string, Intl.NumberFormat>}
+ */
 const formats = new Map();
 
 /** @param {number} value @param {number} decimals */
@@ -56,26 +59,26 @@ export function bytes(value) {
   return `${number(scaled, scaled < 100 ? 1 : 0)}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
-/** A span of time in its two largest units. @param {number} seconds */
+/** Formats a duration using its two largest units. @param {number} seconds */
 export function span(seconds) {
-  const whole = Math.max(0, Math.round(seconds));
-  const counts = [whole / 86_400, (whole / 3600) % 24, (whole / 60) % 60, whole % 60].map(Math.floor);
+  const total = Math.max(0, Math.round(seconds));
+  const counts = [total / 86_400, (total / 3600) % 24, (total / 60) % 60, total % 60].map(Math.floor);
   const first = counts.findIndex(Boolean);
-  const parts = ["d", "h", "min", "s"].map((unit, at) => (counts[at] ? `${counts[at]}\u00a0${unit}` : ""));
+  const parts = ["d", "h", "min", "s"].map((unit, index) => (counts[index] ? `${counts[index]}\u00a0${unit}` : ""));
   return first < 0 ? "0\u00a0s" : parts.slice(first, first + 2).filter(Boolean).join("\u00a0");
 }
 
 /** @param {string} time */
-export const moment = (time) =>
+export const dateTime = (time) =>
   new Date(time).toLocaleString(locale(), { dateStyle: "medium", timeStyle: "medium" });
 
 /** @param {number} ms @param {"short" | "medium"} timeStyle */
-export const clock = (ms, timeStyle) => new Date(ms).toLocaleTimeString(locale(), { timeStyle });
+export const timeOfDay = (ms, timeStyle) => new Date(ms).toLocaleTimeString(locale(), { timeStyle });
 
 /** "5 min ago" or "in 5 min". @param {string} time */
 export function relative(time) {
   const seconds = (Date.parse(time) - Date.now()) / 1000;
   const unit = [86_400, 3600, 60].find((length) => Math.abs(seconds) >= length) ?? 1;
-  const rough = span(Math.round(Math.abs(seconds) / unit) * unit);
-  return t(seconds > 0.5 ? "time.in" : "time.ago", { span: rough });
+  const rounded = span(Math.round(Math.abs(seconds) / unit) * unit);
+  return t(seconds > 0.5 ? "time.in" : "time.ago", { span: rounded });
 }

@@ -1,98 +1,103 @@
-// Redriving and moving: many requests in a row, at a pace, with progress and a way to stop.
-import { call, pause } from "./api.js";
+// Redrives and moves. Both run as a series of rate-limited requests, with progress and cancellation.
+import { call, sleep } from "./api.js";
+import { button, errorAlert } from "./components.js";
 import { Dialog, field, nameField, openDialog, submitButton, useSubmit } from "./forms.js";
 import { h, html, useLayoutEffect, useRef, useState } from "./lib.js";
-import { button, failure } from "./parts.js";
 import { refresh } from "./state.js";
 import { t } from "./text.js";
 /** @import { RedriveRequest, RedriveResult } from "tertulia-api" */
-/** @import { Values } from "./forms.js" */
+/** @import { FormValues } from "./forms.js" */
 /** @import { View } from "./lib.js" */
 /** @import { Source } from "./source.js" */
-/** @typedef {{moved: number, skipped: number, whole: number}} Progress */
+/** @typedef {{moved: number, skipped: number, total: number}} Progress */
 
-/** Messages in one request. */
-const BATCH = 100;
+/** Maximum number of messages per request. */
+const BATCH_SIZE = 100;
 
 /**
- * Takes the messages with these ids, or all, and reports after each request.
- * @param {(wish: RedriveRequest) => Promise<RedriveResult>} step @param {string[] | undefined} ids
- * @param {number} pace Messages in a second. @param {AbortSignal} stop @param {(progress: Progress) => void} report
+ * Transfers the given messages, or all of them if `ids` is undefined. Reports progress after each request.
+ * @param {(body: RedriveRequest) => Promise<RedriveResult>} sendBatch @param {string[] | undefined} ids
+ * @param {number} rateLimit Messages per second.
+ * @param {AbortSignal} stop @param {(progress: Progress) => void} onProgress
  */
-async function transfer(step, ids, pace, stop, report) {
-  const batch = Math.min(Math.ceil(pace / 10), BATCH);
-  const began = performance.now();
-  let [moved, skipped, whole] = [0, 0, ids?.length ?? Infinity];
+async function transfer(sendBatch, ids, rateLimit, stop, onProgress) {
+  const batch = Math.min(Math.ceil(rateLimit / 10), BATCH_SIZE);
+  const startedAt = performance.now();
+  let [moved, skipped, total] = [0, 0, ids?.length ?? Infinity];
   for (let at = 0; !stop.aborted; at += batch) {
-    const wish = ids ? { message_ids: ids.slice(at, at + batch) } : { max_messages: Math.min(batch, whole - moved) };
-    const answer = await step(wish);
-    moved += answer.moved_count;
-    skipped = answer.skipped_count + (ids ? skipped : 0);
-    // Messages that come or die meanwhile must not keep this going for ever.
-    if (!ids) whole = Math.min(whole, moved + answer.remaining_count);
-    report({ moved, skipped, whole });
-    if (ids ? at + batch >= ids.length : moved >= whole || answer.moved_count === 0) return;
-    await pause(began + (moved * 1000) / pace - performance.now(), stop);
+    const body = ids
+      ? { message_ids: ids.slice(at, at + batch) }
+      : { max_messages: Math.min(batch, total - moved) };
+    const result = await sendBatch(body);
+    moved += result.moved_count;
+    skipped = result.skipped_count + (ids ? skipped : 0);
+    // Never raise the total, or newly arriving messages could keep the loop running forever.
+    if (!ids) total = Math.min(total, moved + result.remaining_count);
+    onProgress({ moved, skipped, total });
+    if (ids ? at + batch >= ids.length : moved >= total || result.moved_count === 0) return;
+    await sleep(startedAt + (moved * 1000) / rateLimit - performance.now(), stop);
   }
 }
 
 /**
  * @param {{kind: "redrive" | "move", title: string, ids?: string[], fields?: View, close: () => void,
- *   step: (wish: RedriveRequest, values: Values) => Promise<RedriveResult>}} dialog
+ *   sendBatch: (body: RedriveRequest, values: FormValues) => Promise<RedriveResult>}} props
  */
-function Transfer({ kind, title, ids, fields, step, close }) {
+function Transfer({ kind, title, ids, fields, sendBatch, close }) {
   const [progress, setProgress] = useState(/** @type {Progress | undefined} */ (undefined));
   const stop = useRef(new AbortController());
   const form = useRef(/** @type {HTMLFormElement | null} */ (null));
   const { busy, error, submit } = useSubmit(async (values) => {
     stop.current = new AbortController();
     setProgress(undefined);
-    const pace = values.number("pace") ?? Infinity;
-    await transfer((wish) => step(wish, values), ids, pace, stop.current.signal, setProgress).finally(refresh);
+    const rateLimit = values.number("rate_limit") ?? Infinity;
+    await transfer((body) => sendBatch(body, values), ids, rateLimit, stop.current.signal, setProgress)
+      .finally(refresh);
   });
-  const phase = busy ? "running" : progress && !error ? "over" : "asking";
-  // What goes on unseen could not be stopped, so closing stops.
+  const phase = busy ? "running" : progress && !error ? "finished" : "confirming";
+  // Abort when the dialog closes, because the user would have no other way to stop the transfer.
   useLayoutEffect(() => () => stop.current.abort(), []);
   useLayoutEffect(() => {
     if (busy || progress || error) form.current?.querySelector("button")?.focus();
   }, [phase]);
-  const { moved = 0, skipped = 0, whole = 0 } = progress ?? {};
-  const said = busy ? t("progress", { moved, whole }) : t(`${kind}.done`, { n: moved });
-  const heading = phase === "asking" ? title : t(`${kind}.running`);
+  const { moved = 0, skipped = 0, total = 0 } = progress ?? {};
+  const summary = busy ? t("progress", { moved, total }) : t(`${kind}.done`, { n: moved });
+  const heading = phase === "confirming" ? title : t(`${kind}.running`);
   return h(Dialog, { title: heading, close }, html`<form ref=${form} class="stack" onSubmit=${submit}>
-    <div class="stack" hidden=${phase !== "asking"}>
+    <div class="stack" hidden=${phase !== "confirming"}>
       <p>${t(`${kind}.text`)}</p>${fields}
-      ${ids?.length !== 1 && field("pace", t("pace"), { hint: t("pace.hint"), input: { type: "number", min: 1 } })}
+      ${ids?.length !== 1 &&
+        field("rate_limit", t("rateLimit"), { hint: t("rateLimit.hint"), input: { type: "number", min: 1 } })}
     </div>
-    ${phase !== "asking" && html`<progress aria-label=${heading} max=${whole || 1} value=${moved} />`}
+    ${phase !== "confirming" && html`<progress aria-label=${heading} max=${total || 1} value=${moved} />`}
     <div class="banner" role="status">
-      ${progress && html`<p><strong>${said}</strong></p>`}
+      ${progress && html`<p><strong>${summary}</strong></p>`}
       ${!busy && skipped > 0 && html`<p>${t(`${kind}.skipped`, { n: skipped })}</p>`}
-      ${!busy && !ids && whole > moved && html`<p>${t("progress.left", { n: whole - moved })}</p>`}
+      ${!busy && !ids && total > moved && html`<p>${t("progress.left", { n: total - moved })}</p>`}
     </div>
-    <div class="bottom">${failure(error)}<div class="actions" key=${phase}>
-      ${phase === "asking" && [button(t("cancel"), close), submitButton(t(kind), false)]}
+    <div class="bottom">${errorAlert(error)}<div class="actions" key=${phase}>
+      ${phase === "confirming" && [button(t("cancel"), close), submitButton(t(kind), false)]}
       ${phase === "running" && button(t("stop"), () => stop.current.abort())}
-      ${phase === "over" && button(t("done"), close, "primary")}
+      ${phase === "finished" && button(t("done"), close, "primary")}
     </div></div>
   </form>`);
 }
 
-/** Sends these dead letters, or all, back to where they died. @param {Source} source @param {string[]} [ids] */
+/** Redrives the given dead letters, or all of them, to their source. @param {Source} source @param {string[]} [ids] */
 export function redrive({ name, calls }, ids) {
   const title = ids ? t("redrive.title", { n: ids.length }) : t("redrive.titleAll", { name });
-  openDialog((close) => h(Transfer, { kind: "redrive", title, ids, step: calls.redrive, close }));
+  openDialog((close) => h(Transfer, { kind: "redrive", title, ids, sendBatch: calls.redrive, close }));
 }
 
-/** Moves these messages, or all, to another queue. @param {string} queue @param {string[]} [ids] */
+/** Moves the given messages, or all of them, to another queue. @param {string} queue @param {string[]} [ids] */
 export function move(queue, ids) {
   openDialog((close) => h(Transfer, {
     kind: "move",
     title: ids ? t("move.title", { n: ids.length }) : t("move.titleAll", { name: queue }),
     ids,
     fields: nameField("to", t("move.to"), t("move.toHint")),
-    step: (wish, values) =>
-      call("post", "/v1/queues/{queue}/moves", { path: { queue }, body: { ...wish, to: values.text("to") } }),
+    sendBatch: (body, values) =>
+      call("post", "/v1/queues/{queue}/moves", { path: { queue }, body: { ...body, to: values.text("to") } }),
     close,
   }));
 }

@@ -1,7 +1,7 @@
-"""Clicks through every page, action and error of the console in a browser, against a cluster that loses nodes.
+"""Browser tests for every page, action and error message of the console, against a cluster with node failures.
 
-axe audits each view, in light and in dark. An error in the browser or a request to another host is a failure.
+axe audits each view in the light and dark themes. Any browser error or request to another host fails the test.
 
-The tests are the steps of one scenario: they share a cluster, and each builds on those before it. Run the whole
-directory, or its modules up to the one that you are working on.
+The tests are the steps of one scenario: they share a cluster, and each depends on the previous ones. Run the whole
+directory, or all modules up to the one you are working on.
 """

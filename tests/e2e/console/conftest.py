@@ -1,4 +1,4 @@
-"""The cluster, the administrator and the browser tabs of the console tests."""
+"""Fixtures for the console tests: the cluster, the administrator and browser tabs."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def cluster(open_sandbox):
 
 @pytest.fixture(scope="package")
 def api(cluster):
-    """The administrator, whom the first tests register through the console."""
+    """An API client for the administrator, who is registered through the console by the first tests."""
     return Api(cluster.nodes[0], "alice")
 
 
@@ -77,7 +77,7 @@ def check_tabs(pytestconfig, open_tab):
     yield
     tabs = pytestconfig.stash[OPEN_TABS]
     for tab in list(tabs):
-        tab.check()
+        tab.assert_no_errors()
         if not tab.keep_open:
             tab.context.close()
             tabs.remove(tab)

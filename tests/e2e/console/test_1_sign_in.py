@@ -1,4 +1,4 @@
-"""The first page, the first user, and keyboard navigation."""
+"""The sign-in page, registration of the first user, and keyboard navigation."""
 
 import re
 
@@ -6,7 +6,7 @@ from playwright.sync_api import expect
 
 from harness import PASSWORD
 
-from .helpers import AUDIT, POLICY, joined
+from .helpers import AUDIT, INVALID, POLICY, bundle
 
 
 def test_content_security_policy(ui):
@@ -14,8 +14,8 @@ def test_content_security_policy(ui):
 
 
 def test_no_module_shadows_a_global(ui):
-    # The modules are served as one file, so a top-level name in one would hide a global from all others.
-    names = re.findall(r"^(?:export )?(?:const|let|class|(?:async )?function) (\w+)", joined("MODULES"), re.M)
+    # The modules are served as one file, so a top-level name in one would shadow a global in all the others.
+    names = re.findall(r"^(?:export )?(?:const|let|class|(?:async )?function) (\w+)", bundle("MODULES"), re.M)
     assert names
     assert ui.page.evaluate("names => names.filter((name) => Object.hasOwn(window, name))", names) == []
 
@@ -23,38 +23,38 @@ def test_no_module_shadows_a_global(ui):
 def test_register_the_first_user(ui):
     ui.go("", "Sign in")
     ui.audit("sign-in")
-    # That axe finds nothing means something only if it can find something.
+    # Verify that axe detects a known violation, so that a clean audit is meaningful.
     ui.page.evaluate("document.body.append(document.createElement('button'))")
-    assert "button-name" in str(ui.page.evaluate(AUDIT)), "axe does not see a button without a name"
+    assert "button-name" in str(ui.page.evaluate(AUDIT)), "axe did not detect a button without a name"
     ui.page.evaluate("document.body.lastChild.remove()")
     ui.sign_in("alice")
-    ui.sees_error("The user name or the password is wrong.")
+    ui.expect_error("Incorrect username or password.")
     ui.press("Create an account")
-    ui.at("Create an account")
-    ui.fill({"User name": "alice", "Password": "short"})
-    ui.refused("Create an account", "A value is not allowed.")
+    ui.expect_title("Create an account")
+    ui.fill({"Username": "alice", "Password": "short"})
+    ui.submit_expecting_error("Create an account", INVALID)
     ui.audit("register")
     ui.fill({"Password": PASSWORD})
     ui.page.keyboard.press("Enter")
-    ui.at("Overview")
+    ui.expect_title("Overview")
     expect(ui.page.locator(".connection")).to_have_text("Live")
-    ui.sees("Nothing needs attention")
+    ui.expect_text("No issues found")
     ui.audit("overview-empty")
     for address, title, text in (("queues", "Queues", "No queues yet"), ("topics", "Topics", "No topics yet"),
                                  ("dead", "Dead letters", "No dead letters"),
-                                 ("people/keys", "People and keys", "No API keys"),
-                                 ("elsewhere", "No such page", "Nothing is at this address")):
+                                 ("access/keys", "Users and API keys", "No API keys"),
+                                 ("elsewhere", "Page not found", "This page does not exist")):
         ui.go(address, title)
-        ui.sees(text)
+        ui.expect_text(text)
         ui.audit(f"{address.split('/')[-1]}-empty")
 
 
 def test_keyboard_navigation(ui):
-    """From the top of the page to a dialog and back, without the mouse."""
+    """Opens and closes a dialog using only the keyboard."""
     ui.go("queues")
     ui.page.reload()
-    ui.at("Queues")
-    for key, focused in (("Tab", "Skip to the content"), ("Enter", None), ("Tab", "New queue")):
+    ui.expect_title("Queues")
+    for key, focused in (("Tab", "Skip to content"), ("Enter", None), ("Tab", "New queue")):
         ui.page.keyboard.press(key)
         expect(ui.button(focused) if focused else ui.main).to_be_focused()
     ui.page.keyboard.press("Enter")

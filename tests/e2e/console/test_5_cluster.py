@@ -12,122 +12,124 @@ from harness import PASSWORD, ROOT, run_concurrently
 
 from .helpers import FILES, WIDE, Api, until
 
-WORKERS = 16
-# The problems of the API for which the console has no sentence of its own, and why it does not meet them.
-NEVER_MET = {
+THREADS = 16
+# API error codes that have no message in the console, with the reason why the console never receives them.
+UNREACHABLE_CODES = {
     "not-found": "paths are checked against the OpenAPI document",
     "method-not-allowed": "methods are checked against the OpenAPI document",
     "unsupported-media-type": "every body is JSON",
-    "body-timeout": "the page gives up after 30 s, the node after 60",
-    "lease-lost": "the console takes no lease",
-    "receipt-invalid": "the console takes no lease",
-    "in-flight-limit": "the console takes no lease",
+    "body-timeout": "the page times out after 30 s, the node after 60",
+    "lease-lost": "the console does not lease messages",
+    "invalid-receipt": "the console does not lease messages",
+    "in-flight-limit": "the console does not lease messages",
     "idempotency-mismatch": "the console sends no idempotency key",
-    "unroutable": "a publish does not ask for a subscription",
-    "not-ready": "only /readyz says it",
-    "not-a-member": "only /readyz says it",
+    "unroutable": "the console does not require a matching subscription",
+    "not-ready": "only /readyz returns it",
+    "not-a-member": "only /readyz returns it",
 }
 
 
-def order(ui, name, node):
-    """Opens the dialog of an order, and waits for the node to tell what it would do."""
+def open_layout_change(ui, name, node):
+    """Opens the dialog for a layout change and waits for its dry-run preview."""
     def has_preview():
-        ui.open(f"{name}: 127.0.0.1:{node.port}")
-        told = ui.dialog.get_by_text("What this will do")
-        # For a moment after a start or a death, the node may not be sure who answers.
-        is_possible = ui.ends_with(told.or_(ui.dialog.get_by_text("This is not possible now."))) and told.count()
-        return is_possible or ui.leave("Cancel")
+        ui.open_dialog(f"{name}: 127.0.0.1:{node.port}")
+        preview = ui.dialog.get_by_text("Expected impact")
+        # Right after a node starts or fails, its liveness may not be known yet.
+        rejection = ui.dialog.get_by_text("This change is not possible right now.")
+        is_possible = ui.wait_for_result(preview.or_(rejection)) and preview.count()
+        return is_possible or ui.close_dialog("Cancel")
     until(name, has_preview)
 
 
-def settles(api, members):
-    def is_settled():
+def wait_for_layout(api, members):
+    def is_stable():
         layout = api("GET", "cluster/layout")
         return "change" not in layout and len(layout["members"]) == members
-    until(f"the cluster has {members} members", is_settled)
+    until(f"the cluster has {members} members", is_stable)
 
 
 def check_concurrent_changes(ui, api, frozen):
-    """A change waits for a frozen node, and a rest has to wait for that change."""
+    """A layout change is blocked by a frozen node, and an exclusion is rejected until that change completes."""
     members = api("GET", "cluster")["members"]
     node = next(it["node"] for it in members if it["address"].endswith(f":{frozen.port}"))
     frozen.process.send_signal(signal.SIGSTOP)
     try:
-        api("POST", "cluster/layout/changes", {"kind": "weights", "node": node, "weight": 3})
-        ui.sees("A change is under way", "parts are copied", "does not answer")
+        api("POST", "cluster/layout/changes", {"kind": "set_weight", "node": node, "weight": 3})
+        ui.expect_text("Layout change in progress", "slots replicated")
+        expect(ui.main.locator(".note").filter(has_text="Waiting for").last).to_contain_text(node)
         ui.audit("cluster-change")
-        ui.open(f"Rest: 127.0.0.1:{frozen.port}")
-        ui.sees_error("Another change of the cluster has to end first.")
-        ui.leave("Cancel")
+        ui.open_dialog(f"Exclude: 127.0.0.1:{frozen.port}")
+        ui.expect_error("Another layout change must finish first.")
+        ui.close_dialog("Cancel")
     finally:
         frozen.process.send_signal(signal.SIGCONT)
 
 
 def test_add_a_node(ui, api, cluster):
     ui.go("cluster", "Cluster")
-    ui.sees("Background work", "rack-3")
+    ui.expect_text("Background tasks", "rack-3")
     ui.audit("cluster")
-    settles(api, 3)
+    wait_for_layout(api, 3)
     fourth = cluster.spawn_extra_node(CLUSTER__ZONE="rack-1")
-    order(ui, "Join", fourth)
+    open_layout_change(ui, "Join", fourth)
     ui.audit("cluster-join")
-    ui.does("Join", "The c")
-    settles(api, 4)
-    order(ui, "Set weight", fourth)
+    ui.submit("Join", "Layout change")
+    wait_for_layout(api, 4)
+    open_layout_change(ui, "Set weight", fourth)
     ui.dialog.get_by_label("Weight").select_option("2")
-    ui.does("Set weight", "The c")
-    settles(api, 4)
+    ui.submit("Set weight", "Layout change")
+    wait_for_layout(api, 4)
     assert sorted(it["weight"] for it in api("GET", "cluster/layout")["members"]) == [1, 1, 1, 2], "no weight is 2"
     check_concurrent_changes(ui, api, fourth)
-    settles(api, 4)
-    expect(ui.main.get_by_text("A change is under way")).to_have_count(0)
+    wait_for_layout(api, 4)
+    expect(ui.main.get_by_text("Layout change in progress")).to_have_count(0)
 
 
 def test_remove_a_node_with_data_loss(ui, api, cluster):
-    """The fourth node is lost with the only copy of a queue: it is removed only if the loss is accepted."""
+    """The fourth node fails with the only replica of a queue. Removing it requires accepting the data loss."""
     fourth, names = cluster.nodes[3], (f"queues/single-{n}" for n in range(1000))
     node = next(it["node"] for it in api("GET", "cluster")["members"] if it["address"].endswith(f":{fourth.port}"))
 
-    def is_there():
+    def create_on_fourth_node():
         api("PUT", queue := next(names), {"replicas": 1})
         api.send(queue, ["the only copy"])
         if api("GET", queue)["stats"]["replicas"][0]["node"] == node:
             return queue
         return api("DELETE", f"{queue}?messages=discard")
-    single = until("a queue is on the fourth node", is_there)
+    single = until("a queue is on the fourth node", create_on_fourth_node)
     fourth.kill()
-    ui.open(f"Rest: 127.0.0.1:{fourth.port}")
-    ui.sees("This is not possible now.")
-    ui.leave("Cancel")
-    ui.open(f"Remove: 127.0.0.1:{fourth.port}")
-    ui.sees("Messages may be lost for good.")
+    ui.open_dialog(f"Exclude: 127.0.0.1:{fourth.port}")
+    ui.expect_text("This change is not possible right now.")
+    ui.close_dialog("Cancel")
+    ui.open_dialog(f"Remove: 127.0.0.1:{fourth.port}")
+    ui.expect_text("Messages may be permanently lost.")
     ui.audit("cluster-loss")
-    ui.refused("Remove", "Messages may be lost for good.")
-    ui.tick("Give up the messages")
-    ui.does("Remove", "The c")
-    settles(api, 3)
+    ui.submit_expecting_error("Remove", "Messages may be permanently lost.")
+    ui.check("Accept the loss")
+    ui.submit("Remove", "Layout change")
+    wait_for_layout(api, 3)
     api("DELETE", f"{single}?messages=discard")
 
 
-def test_a_node_dies_and_returns(ui, open_tab, api, cluster):
-    """The page of the dead node says that it is not live, and comes back by itself; the others name the node."""
+def test_node_failure_and_recovery(ui, open_tab, api, cluster):
+    """The failed node's page shows a warning and reconnects automatically. Other nodes report the node as down."""
     node, third = cluster.nodes[2], open_tab(2)
-    third.enter(api)
+    third.use_session(api)
     expect(third.page.locator(".connection")).to_have_text("Live")
     ui.go("", "Overview")
     node.kill()
-    third.sees("This page is not live")
-    third.audit("not-live")
-    ui.sees(f"Node 127.0.0.1:{node.port} does not answer")
+    third.expect_text("Connection lost")
+    third.audit("disconnected")
+    ui.expect_text(f"Node 127.0.0.1:{node.port} is down")
     ui.audit("overview-node-down")
     third.go("queues", "Queues")
-    third.sees_error("The node does not answer.")
+    third.expect_error("The node is not responding.")
     ui.go("queues/orders", "orders")
-    ui.open("Send message", {"Body": "with two of three"})
-    ui.does("Send", "The message is stored.")
+    ui.open_dialog("Send message", {"Body": "with two of three"})
+    ui.submit("Send", "Message sent.")
     node.spawn()
     expect(third.page.locator(".connection")).to_have_text("Live")
-    third.sees("orders")
+    third.expect_text("orders")
     ui.go("cluster", "Cluster")
     expect(ui.row(f":{node.port}").first).to_contain_text("Alive")
 
@@ -137,27 +139,27 @@ def test_replace_a_node(ui, api, cluster):
     lost.kill()
     ui.go("cluster", "Cluster")
     expect(ui.row(f":{lost.port}").first).to_contain_text("Down")
-    order(ui, "Rest", lost)
-    ui.does("Rest", "The c")
-    ui.sees("Resting")
-    settles(api, 3)
-    newcomer = cluster.spawn_extra_node(CLUSTER__ZONE="rack-2")
-    expect(ui.row(f":{newcomer.port}").first).to_contain_text("No member")
+    open_layout_change(ui, "Exclude", lost)
+    ui.submit("Exclude", "Layout change")
+    ui.expect_text("Excluded")
+    wait_for_layout(api, 3)
+    replacement = cluster.spawn_extra_node(CLUSTER__ZONE="rack-2")
+    expect(ui.row(f":{replacement.port}").first).to_contain_text("Not a member")
     ui.audit("cluster-node-down")
-    order(ui, "Replace", lost)
-    choice = ui.dialog.get_by_role("option", name=f":{newcomer.port}").get_attribute("value")
+    open_layout_change(ui, "Replace", lost)
+    choice = ui.dialog.get_by_role("option", name=f":{replacement.port}").get_attribute("value")
     ui.dialog.get_by_label("New node").select_option(choice)
-    ui.does("Replace", "The change has begun.")
-    settles(api, 3)
+    ui.submit("Replace", "Layout change started.")
+    wait_for_layout(api, 3)
     expect(ui.row(f":{lost.port}")).to_have_count(0)
 
 
 def test_sign_out(ui, api):
     token = ui.page.evaluate("sessionStorage.getItem('tertulia.token')")
     ui.press("Sign out")
-    ui.at("Sign in")
-    assert ui.page.evaluate("sessionStorage.length") == 0, "the tab keeps the token"
-    until("the session is refused", lambda: api.status("users/me", token) == 401)
+    ui.expect_title("Sign in")
+    assert ui.page.evaluate("sessionStorage.length") == 0, "the token is still stored"
+    until("the session is rejected", lambda: api.status("users/me", token) == 401)
     ui.keep_open = False
 
 
@@ -169,19 +171,19 @@ FIRST_VIEW = """window.firstView = new Promise((seen) => new MutationObserver((_
 
 
 def print_load_times(ui, token, loads):
-    """Prints the time from the start of a load to the frame with the table's rows."""
-    # A tab that is not watched: reporting each request to this script takes the browser longer than the request.
+    """Prints the time from navigation to the first frame that shows table rows."""
+    # Use a tab without event listeners: reporting a request to this script takes longer than the request itself.
     context = ui.context.browser.new_context(ignore_https_errors=True, viewport=WIDE)
     context.add_init_script(f"if (location.host) sessionStorage.setItem('tertulia.token', '{token}'); {FIRST_VIEW}")
     page = context.new_page()
     session = context.new_cdp_session(page)
-    # The cases take turns, so that a busy moment of the machine does not fall on one of them.
+    # Interleave the cases so that a load spike on the machine does not skew just one of them.
     cases = {(address, cache): [] for address in ("overview", "queues") for cache in ("empty", "filled")}
     for (address, cache), times in list(cases.items()) * loads:
         page.goto("about:blank")
         if cache == "empty":
             session.send("Network.clearBrowserCache")
-        # The browser is still busy with the page that it has left.
+        # Let the browser finish unloading the previous page.
         page.wait_for_timeout(300)
         page.goto(f"{ui.origin}/#/{address}", wait_until="commit")
         times.append(page.wait_for_function("window.firstView").json_value())
@@ -194,31 +196,31 @@ def print_load_times(ui, token, loads):
 @pytest.mark.timeout(900)
 def test_many_queues(tab, api, pytestconfig):
     count = pytestconfig.option.console_queues
-    owner, began = Api(api.node, "many", register=True), time.monotonic()
+    owner, started = Api(api.node, "many", register=True), time.monotonic()
 
     def for_each(method, path, body):
-        def work(worker):
+        def work(thread):
             client = api.node.client(owner.name, keep_alive=True, timeout=60)
-            for n in range(worker, count, WORKERS):
+            for n in range(thread, count, THREADS):
                 until(f"{method} {path}", lambda: client.request(method, f"/v1/queues/tenant-{n:05}{path}", body).status < 300)
-        run_concurrently(WORKERS, work)
+        run_concurrently(THREADS, work)
     for_each("PUT", "", {})
-    print(f"  {count:,} queues are made in {time.monotonic() - began:.0f} s")
+    print(f"  {count:,} queues created in {time.monotonic() - started:.0f} s")
     last = f"tenant-{count - 1:05}"
     owner.send(f"queues/{last}", ["deep"] * 7)
-    tab.enter(owner, "queues", "Queues")
-    tab.sees(f"1–50 of {count:,}")
+    tab.use_session(owner, "queues", "Queues")
+    tab.expect_text(f"1–50 of {count:,}")
     tab.press("Next")
-    tab.sees("tenant-00050", f"51–100 of {count:,}")
+    tab.expect_text("tenant-00050", f"51–100 of {count:,}")
     tab.press("Ready")
     expect(tab.rows().first).to_contain_text(last)
     tab.audit("queues-many")
     tab.fill({"Search queues": "t-0004"})
     expect(tab.rows()).to_have_count(10)
     tab.fill({"Search queues": "no such <name>"})
-    tab.sees("Nothing found")
+    tab.expect_text("No results")
     tab.page.goto("about:blank")
-    # The first view is measured where it takes longest: with messages in every queue.
+    # Measure load times in the worst case, with messages in every queue.
     for_each("POST", "/messages", {"messages": [{"body": "shallow"}]})
     owner.send("queues/tenant-00059", ["deepest, and not among the oldest"] * 8)
     tab.go("", "Overview")
@@ -229,56 +231,57 @@ def test_many_queues(tab, api, pytestconfig):
 
 def test_drain_a_node(tab, api, cluster):
     last = cluster.nodes[-1]
-    tab.enter(api, "cluster", "Cluster")
-    order(tab, "Drain", last)
-    tab.does("Drain", "The change has begun.")
-    settles(api, 2)
+    tab.use_session(api, "cluster", "Cluster")
+    open_layout_change(tab, "Drain", last)
+    tab.submit("Drain", "Layout change started.")
+    wait_for_layout(api, 2)
     expect(tab.button(f"Drain: 127.0.0.1:{last.port}")).to_have_count(0)
     tab.audit("cluster-drained")
 
 
 def test_no_majority(tab, api, cluster):
-    """Of the two nodes that are left, one dies."""
-    tab.enter(api, "queues/orders/messages", "orders")
-    tab.open("Send message", {"Body": "with one of two"})
+    """One of the two remaining nodes fails."""
+    tab.use_session(api, "queues/orders/messages", "orders")
+    tab.open_dialog("Send message", {"Body": "with one of two"})
     cluster.nodes[1].kill()
-    tab.refused("Send", "Too few nodes answer.")
+    tab.submit_expecting_error("Send", "Not enough replicas are available.")
     tab.audit("no-majority")
 
 
 def test_restart_with_full_disks_and_closed_registration(tab, api, cluster):
-    """Both nodes start again, first one alone. Their disks are full, and registration is closed."""
+    """Both nodes restart, one after the other, with full disks and registration closed."""
     first, second = cluster.nodes[:2]
-    tab.enter(api)
+    tab.use_session(api)
     for node in (first, second):
         node.kill()
         node.settings |= {"AUTH__REGISTRATION": "closed", "STORE__RESERVE_BYTES": 1 << 50}
     first.spawn()
     until("the node listens", lambda: first.status("/livez") == 200)
     tab.go("topics", "Topics")
-    tab.sees_error("The node is starting.")
+    tab.expect_error("The node is starting.")
     second.spawn()
     until("the nodes are ready", lambda: first.status("/readyz") == second.status("/readyz") == 200)
     tab.go("", "Overview")
-    tab.sees(*(f"127.0.0.1:{node.port} is full" for node in (first, second)))
+    tab.expect_text(*(f"127.0.0.1:{node.port} is full" for node in (first, second)))
     tab.go("topics", "Topics")
-    tab.open("New topic", {"Name": "more"})
-    tab.refused("Create", "the disks of too many nodes are full")
+    tab.open_dialog("New topic", {"Name": "more"})
+    tab.submit_expecting_error("Create", "The broker is overloaded or out of disk space.")
     tab.audit("disk-full")
-    tab.leave("Cancel")
+    tab.close_dialog("Cancel")
     tab.press("Sign out")
     tab.press("Create an account")
-    tab.at("Create an account")
-    tab.fill({"User name": "stranger", "Password": PASSWORD})
-    tab.refused("Create an account", "Only administrators create users here.")
+    tab.expect_title("Create an account")
+    tab.fill({"Username": "mallory", "Password": PASSWORD})
+    tab.submit_expecting_error("Create an account", "Registration is closed.")
 
 
 def test_every_error_message_was_displayed(seen_errors):
-    """Each problem of the API has a sentence that a test has seen, or a reason why the console never meets it."""
-    sentences = dict(re.findall(r'"problem\.([\w-]+)": \[\s*"(.*?)"', (FILES / "texts-common.js").read_text()))
+    """Every API error code either has a message that some test displayed, or is listed as unreachable."""
+    messages = dict(re.findall(r'"problem\.([\w-]+)": \[\s*"(.*?)"', (FILES / "texts-common.js").read_text()))
     codes = set(re.findall(r'^    [A-Z_]+ = "([\w-]+)"', (ROOT / "src/api/codes.rs").read_text(), re.M))
-    unsaid = codes - sentences.keys()
-    assert unsaid == NEVER_MET.keys(), f"a sentence or a reason is missing or stale: {unsaid ^ NEVER_MET.keys()}"
-    unmet = [code for code, sentence in sentences.items() if not any(sentence in seen for seen in seen_errors)]
-    assert not unmet, f"no test has displayed these errors: {unmet}"
-    assert sentences
+    untranslated = codes - messages.keys()
+    mismatched = untranslated ^ UNREACHABLE_CODES.keys()
+    assert not mismatched, f"missing or stale error codes: {mismatched}"
+    unseen = [code for code, message in messages.items() if not any(message in seen for seen in seen_errors)]
+    assert not unseen, f"no test has displayed these errors: {unseen}"
+    assert messages

@@ -1,9 +1,9 @@
-// What `call` in api.js takes and returns, by method and path.
+// Parameter and return types of `call` in api.js, by method and path.
 import type { paths } from "tertulia-api";
 
 export type Method = "get" | "put" | "post" | "patch" | "delete";
 
-/** The paths that have this method. */
+/** The paths that support this method. */
 export type Path<M extends Method> = {
   [P in keyof paths]: paths[P][M] extends { responses: unknown } ? P : never;
 }[keyof paths];
@@ -15,7 +15,9 @@ type BodyOf<O> = O extends { requestBody?: infer Request }
   : never;
 
 export type Options<M extends Method, P> =
-  Operation<M, P> extends { parameters: infer Given } ? Given & BodyOf<Operation<M, P>> : never;
+  Operation<M, P> extends { parameters: infer Params } ? Params & BodyOf<Operation<M, P>> : never;
 
-export type Answer<M extends Method, P> =
-  Operation<M, P> extends { responses: infer All } ? Json<All[keyof All & (200 | 201 | 202 | 204)]> : never;
+export type ResponseBody<M extends Method, P> =
+  Operation<M, P> extends { responses: infer Responses }
+    ? Json<Responses[keyof Responses & (200 | 201 | 202 | 204)]>
+    : never;

@@ -1,12 +1,13 @@
-// Users and their quotas, and one's own account.
+// User administration, quotas and the current user's account.
 import { call, codeOf } from "./api.js";
-import { useSearch } from "./backlogs.js";
+import { badge, button, card, empty, errorAlert, heading, properties, table, tabs, timestamp } from "./components.js";
+import { usePagination, whenLoaded } from "./components.js";
 import { ApiKeys, Sessions } from "./credentials.js";
-import { ask, field, group, NAME_PATTERN, nameField, tick } from "./forms.js";
+import { checkField, field, fieldset, NAME_PATTERN, nameField, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
-import { badge, button, card, empty, facts, failure, heading, shown, table, tabs, usePages, when } from "./parts.js";
 import { dangerCard } from "./settings.js";
 import { isAdmin, setSession, state, useLoad } from "./state.js";
+import { useSearch } from "./stats.js";
 import { bytes, number, t } from "./text.js";
 /** @import { UserPatch, UserView } from "tertulia-api" */
 
@@ -16,7 +17,7 @@ const QUOTAS = /** @type {const} */ (["messages", "bytes", "queues", "requests_p
 const isMe = (user) => user.username === state.me?.username;
 
 /** @param {UserView} user @param {UserPatch} body */
-const change = ({ username }, body) =>
+const updateUser = ({ username }, body) =>
   call("patch", "/v1/users/{username}", { path: { username }, body }).then(() => t("saved"));
 
 /** @param {string} label */
@@ -25,27 +26,27 @@ const newPassword = (label) => field("password", label, {
   input: { type: "password", required: true, autocomplete: "new-password" },
 });
 
-const createUser = () => ask({
+const createUser = () => showForm({
   title: t("user.new"),
   fields: html`${nameField("username", t("username"))}${newPassword(t("password"))}`,
   confirm: t("create"),
   async run(values) {
     const body = { username: values.text("username"), password: values.text("password") };
     await call("post", "/v1/users", { body });
-    location.hash = `#/people/users/${body.username}`;
+    location.hash = `#/access/users/${body.username}`;
     return t("user.created", { name: body.username });
   },
 });
 
 /** @param {UserView} user */
-const changePassword = (user) => ask({
+const changePassword = (user) => showForm({
   title: t("password.change"),
   text: t("password.text"),
   fields: html`${isMe(user) && field("current", t("password.current"), {
     input: { type: "password", required: true, autocomplete: "current-password" },
-  })}${newPassword(t("password.new"))}${tick("keep", t("password.keepKeys"))}`,
+  })}${newPassword(t("password.new"))}${checkField("keep", t("password.keepKeys"))}`,
   confirm: t("save"),
-  run: (values) => change(user, {
+  run: (values) => updateUser(user, {
     password: values.text("password"),
     current_password: values.text("current") || undefined,
     keep_api_keys: values.has("keep"),
@@ -53,64 +54,68 @@ const changePassword = (user) => ask({
 });
 
 /** @param {UserView} user */
-const changeStanding = (user) => ask({
-  title: t("user.standingOf", { name: user.username }),
+const changeRole = (user) => showForm({
+  title: t("user.roleOf", { name: user.username }),
   fields: [
-    tick("admin", t("administrator"), { hint: t("administrator.hint"), checked: user.roles.includes("admin") }),
-    tick("disabled", t("disabled"), { hint: t("disabled.hint"), checked: user.disabled }),
+    checkField("admin", t("administrator"), { hint: t("administrator.hint"), checked: user.roles.includes("admin") }),
+    checkField("disabled", t("disabled"), { hint: t("disabled.hint"), checked: user.disabled }),
   ],
   confirm: t("save"),
-  run: (values) => change(user, { roles: values.has("admin") ? ["admin"] : [], disabled: values.has("disabled") }),
+  run: (values) => updateUser(user, { roles: values.has("admin") ? ["admin"] : [], disabled: values.has("disabled") }),
 });
 
 /** @param {UserView} user */
-const changeQuotas = (user) => ask({
+const changeQuotas = (user) => showForm({
   title: t("quotas.of", { name: user.username }),
   fields: QUOTAS.map((name) => field(name, t(`quota.${name}`), {
     value: user.quotas?.[name] || undefined,
     input: { type: "number", min: 0, placeholder: t("noLimit") },
   })),
   confirm: t("save"),
-  run: (values) => change(user, { quotas: Object.fromEntries(QUOTAS.map((name) => [name, values.number(name) ?? 0])) }),
+  run: (values) =>
+    updateUser(user, { quotas: Object.fromEntries(QUOTAS.map((name) => [name, values.number(name) ?? 0])) }),
 });
 
 /** @param {UserView} user */
 function deleteUser(user) {
   const { username } = user;
-  const modes = /** @type {const} */ (["refuse", "delete", "transfer"])
+  const modes = /** @type {const} */ (["fail", "delete", "transfer"])
     .filter((mode) => mode !== "transfer" || isAdmin());
-  ask({
+  showForm({
     title: t("delete.title", { name: username }),
     text: t("user.deleteLead"),
-    fields: html`${group(t("user.owned"), modes.map((value) =>
-      tick("owned", t(`owned.${value}`), { radio: true, value, checked: value === "refuse" })))}
+    fields: html`${fieldset(t("user.owned"), modes.map((value) =>
+      checkField("owned", t(`owned.${value}`), { radio: true, value, checked: value === "fail" })))}
       ${isAdmin() && field("new_owner", t("user.newOwner"), { input: { pattern: NAME_PATTERN } })}`,
     confirm: t("delete"),
     danger: true,
     async run(values) {
-      const [owned] = values.chosen("owned", modes);
+      const [owned] = values.selected("owned", modes);
       const query = { owned, new_owner: owned === "transfer" ? values.optional("new_owner") : undefined };
       await call("delete", "/v1/users/{username}", { path: { username }, query });
       if (isMe(user)) setSession(undefined);
-      location.hash = "#/people";
+      location.hash = "#/access";
       return t("delete.done", { name: username });
     },
   });
 }
 
 /** @param {UserView} user */
-const standing = (user) => html`<div class="named">
+const roleBadges = (user) => html`<div class="inline-list">
   ${user.roles.includes("admin") ? badge(t("administrator"), "info") : badge(t("user"))}
   ${user.disabled && badge(t("disabled"), "bad")}</div>`;
 
 /** @param {UserView} user */
 function quotas(user) {
   const actions = isAdmin() && button(t("quotas.edit"), () => changeQuotas(user));
-  return card({ title: t("quotas"), lead: t("quotas.lead"), actions }, html`<dl class="facts">${QUOTAS.map((name) => {
+  const head = { title: t("quotas"), lead: t("quotas.lead"), actions };
+  return card(head, html`<dl class="properties">${QUOTAS.map((name) => {
     const format = name === "bytes" ? bytes : number;
     const [used, limit] = [name === "requests_per_second" ? undefined : user.usage?.[name], user.quotas?.[name]];
-    const most = limit ? format(limit) : t("noLimit");
-    const text = used === undefined ? most : t(limit ? "quota.used" : "quota.free", { used: format(used), most });
+    const limitText = limit ? format(limit) : t("noLimit");
+    const text = used === undefined
+      ? limitText
+      : t(limit ? "quota.used" : "quota.unlimited", { used: format(used), limit: limitText });
     return html`<div><dt>${t(`quota.${name}`)}</dt><dd>${text}${limit && used !== undefined
       ? html`<progress class=${used >= limit ? "bad" : ""} aria-label=${t(`quota.${name}`)}
         max=${limit} value=${used} />`
@@ -118,47 +123,51 @@ function quotas(user) {
   })}</dl>`);
 }
 
-/** @param {{username: string}} account */
+/** @param {{username: string}} props */
 function Account({ username }) {
   const loaded = useLoad(() => call("get", "/v1/users/{username}", { path: { username } }), [], 5);
-  if (/not-found|forbidden/.test(codeOf(loaded.error) ?? "")) return failure(loaded.error);
-  return shown(loaded, (user) => html`
+  if (/not-found|forbidden/.test(codeOf(loaded.error) ?? "")) return errorAlert(loaded.error);
+  return whenLoaded(loaded, (user) => html`
     ${card({ title: t("account"), actions: [
-      isAdmin() && button(t("user.standing"), () => changeStanding(user)),
+      isAdmin() && button(t("user.changeRole"), () => changeRole(user)),
       button(t("password.change"), () => changePassword(user)),
-    ] }, facts([[t("username"), username], [t("user.role"), standing(user)], [t("created"), when(user.created_at)]]))}
+    ] }, properties([
+      [t("username"), username],
+      [t("user.role"), roleBadges(user)],
+      [t("created"), timestamp(user.created_at)],
+    ]))}
     ${quotas(user)}
     ${dangerCard([[t("user.deleteLead"), button(t("user.delete"), () => deleteUser(user), "danger")]])}`);
 }
 
 function Users() {
-  const { input, search, isPossible } = useSearch(t("user.search"));
-  const { cursor, footer } = usePages(search);
-  const loaded = useLoad(async () => (isPossible && !/^[._-]/.test(search)
+  const { input, search, isValid } = useSearch(t("user.search"));
+  const { cursor, footer } = usePagination(search);
+  const loaded = useLoad(async () => (isValid && !/^[._-]/.test(search)
     ? call("get", "/v1/users", { query: { prefix: search, cursor, limit: 50 } })
     : { items: [], next_cursor: undefined }), [search, cursor], 10);
   return html`<div class="card">
     <div class="toolbar">${input}${button(t("user.new"), createUser, "primary")}</div>
-    ${shown(loaded, ({ items, next_cursor }) => html`${items.length === 0
+    ${whenLoaded(loaded, ({ items, next_cursor }) => html`${items.length === 0
       ? empty(t("noMatch"), t("user.noMatch"))
       : table(t("users"), items, (user) => user.username, [
-        { head: t("name"), cell: ({ username }) => html`<a href="#/people/users/${username}">${username}</a>` },
-        { head: t("user.role"), cell: standing },
+        { head: t("name"), cell: ({ username }) => html`<a href="#/access/users/${username}">${username}</a>` },
+        { head: t("user.role"), cell: roleBadges },
         { head: t("quotas"), style: "wide", cell: (user) =>
           (user.quotas ? t("quotas.set") : html`<span class="muted">${t("noLimit")}</span>`) },
-        { head: t("created"), style: "wide number", cell: (user) => when(user.created_at) },
+        { head: t("created"), style: "wide number", cell: (user) => timestamp(user.created_at) },
       ])}${footer(next_cursor)}`)}
   </div>`;
 }
 
-/** @param {{username: string}} page */
+/** @param {{username: string}} props */
 export const UserPage = ({ username }) => html`
-  ${heading({ title: username, trail: [[t("nav.people"), "#/people"]], lead: t("user.rightsLead") })}
+  ${heading({ title: username, breadcrumbs: [[t("nav.access"), "#/access"]], lead: t("user.permissionsLead") })}
   ${h(Account, { username })}`;
 
-/** @param {{tab?: string}} page */
-export const PeoplePage = ({ tab }) => html`${heading({ title: t("nav.people"), lead: t("people.lead") })}
-  ${tabs("#/people", tab, [
+/** @param {{tab?: string}} props */
+export const AccessPage = ({ tab }) => html`${heading({ title: t("nav.access"), lead: t("access.lead") })}
+  ${tabs("#/access", tab, [
     isAdmin() && { id: "users", text: t("users"), view: () => h(Users, {}) },
     { id: "account", text: t("account.mine"), view: () => h(Account, { username: state.me?.username ?? "" }) },
     { id: "keys", text: t("keys"), view: () => h(ApiKeys, {}) },

@@ -1,0 +1,108 @@
+// The dead letters of a queue or subscription, grouped by reason.
+import { fetchPages } from "./api.js";
+import { button, empty, note, table, timestamp, useSelection, whenLoaded } from "./components.js";
+import { h, html, useState } from "./lib.js";
+import { deleteMessages, preview } from "./message.js";
+import { hrefOf } from "./source.js";
+import { refresh, useLoad } from "./state.js";
+import { enumLabel, escapeBidi, number, t } from "./text.js";
+import { redrive } from "./transfer.js";
+/** @import { BrowsedMessage } from "tertulia-api" */
+/** @import { Source } from "./source.js" */
+
+/** Grouping has to fetch the messages, so it is limited to a few pages. */
+const [MAX_DEAD_PAGES, DEAD_PAGE_SIZE] = [4, 250];
+/** Number of rows per group, and number of groups, shown initially. */
+const [INITIAL_ROWS, INITIAL_GROUPS] = [5, 20];
+
+/** Loads the source's own dead messages, and dead letters moved into it from other sources. @param {Source} source */
+async function loadDeadLetters({ calls, queue, can }) {
+  if (!can("browse")) return { messages: [], more: false };
+  const shared = /** @type {const} */ ({ include: "body", limit: DEAD_PAGE_SIZE });
+  const own = await fetchPages((cursor) => calls.browse({ ...shared, state: "dead", cursor }), MAX_DEAD_PAGES);
+  const collected = queue === undefined ? { items: [], more: false } : await fetchPages(async (cursor) => {
+    const page = await calls.browse({ ...shared, cursor });
+    const items = page.items.filter((message) => message.dead_letter && message.state !== "dead");
+    // A page with no dead letters indicates an ordinary queue, so stop paging.
+    return { items, next_cursor: items.length ? page.next_cursor : undefined };
+  }, MAX_DEAD_PAGES);
+  return { messages: [...collected.items, ...own.items], more: own.more || collected.more };
+}
+
+/** Groups messages by source and reason, largest group first. @param {BrowsedMessage[]} messages */
+function groupByReason(messages) {
+  /** @type {Map<string, BrowsedMessage[]>} */
+  const groups = new Map();
+  for (const message of messages) {
+    const info = message.dead_letter;
+    const key = JSON.stringify([info?.source_queue, info?.reason, info?.detail]);
+    groups.set(key, groups.get(key) ?? []).get(key)?.push(message);
+  }
+  return [...groups].sort(([, a], [, b]) => b.length - a.length);
+}
+
+/** @param {{source: Source, messages: BrowsedMessage[], selection: ReturnType<typeof useSelection>}} props */
+function ReasonGroup({ source, messages, selection }) {
+  const [limit, setLimit] = useState(INITIAL_ROWS);
+  const info = messages[0]?.dead_letter;
+  const reason = enumLabel("deadReason", info?.reason ?? "max_failures");
+  const title = escapeBidi(info?.detail || reason);
+  const rows = messages.slice(0, limit);
+  const ids = messages.map(({ id }) => id);
+  const origin = info && info.source_queue !== source.view.name && info.source_queue !== source.name &&
+    html`${t("dead.origin")} <a href=${hrefOf(info.source_queue)}>${info.source_queue}</a>`;
+  return html`<section class="card reason">
+    <header>
+      <div>
+        <div class="title"><h2>${title}</h2><span class="badge bad">${number(messages.length)}</span></div>
+        <p class="muted">${info?.detail && reason}${info?.detail && origin && " · "}${origin}</p>
+      </div>
+      ${source.can("manage") && button(t("redrive.group", { n: ids.length }), () => redrive(source, ids), "", title)}
+    </header>
+    ${table(title, rows, ({ id }) => id, [
+      source.can("manage") && selection.column(rows),
+      { head: t("body"), style: "grow", cell: (message) => preview(source, message) },
+      { head: t("sender"), style: "wide fit", cell: (message) => message.sender },
+      { head: t("dead.time"), style: "number", cell: ({ dead_letter: info }) =>
+        info && timestamp(info.dead_lettered_at) },
+    ])}
+    ${messages.length > limit && html`<footer>
+      <p class="muted">${t("range", { from: 1, to: limit, total: messages.length })}</p>
+      ${button(t("showMore"), () => setLimit(limit + 50), "small", title)}</footer>`}
+  </section>`;
+}
+
+/** @param {{source: Source, total: number}} props `total` is the live dead letter count. */
+export function DeadLetters({ source, total }) {
+  const loaded = useLoad(() => loadDeadLetters(source), [], Infinity);
+  const selection = useSelection(loaded.data?.messages.map(({ id }) => id) ?? []);
+  const [limit, setLimit] = useState(INITIAL_GROUPS);
+  const { queue, view: { config } } = source;
+  const n = selection.ids.length;
+  return whenLoaded(loaded, ({ messages, more }) => {
+    const groups = groupByReason(messages);
+    const counts = [t("dead.count", { n: messages.length }), t("dead.reasons", { n: groups.length })];
+    const queueLink = config.dead_letter_queue &&
+      html`<a href="${hrefOf(config.dead_letter_queue)}/dead">
+        ${t("dead.viewQueue", { name: config.dead_letter_queue })}</a>`;
+    return html`
+      <div class="toolbar">
+        <p>${messages.length > 0 && counts.join(" · ")}</p>
+        <div class="actions">
+          ${source.can("browse") && button(t("refresh"), refresh)}
+          ${n > 0 && queue &&
+            button(t("delete.selected", { n }), () => deleteMessages(queue, selection.ids), "danger")}
+          ${n > 0 && button(t("redrive.selected", { n }), () => redrive(source, selection.ids))}
+          ${source.can("manage") && total + messages.length > 0 &&
+            button(t("redrive.all"), () => redrive(source), "primary")}
+        </div>
+      </div>
+      ${more && note("info", t("dead.more", { n: messages.length }))}
+      ${messages.length === 0 && html`<div class="card">${total > 0
+        ? empty(t("dead.count", { n: total }), t(source.can("browse") ? "dead.unlisted" : "dead.hidden"))
+        : empty(t("dead.none"), t("dead.noneText"), queueLink)}</div>`}
+      ${groups.slice(0, limit).map(([key, messages]) => h(ReasonGroup, { key, source, messages, selection }))}
+      ${groups.length > limit &&
+        html`<div>${button(t("dead.moreReasons"), () => setLimit(limit + INITIAL_GROUPS))}</div>`}`;
+  });
+}
